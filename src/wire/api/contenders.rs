@@ -171,6 +171,7 @@ impl Contenders {
     ) -> bool {
         let ask = |id: u64| async move {
             let new = || Arc::new(Semaphore::new(QUERIES_PER_MEMBER_MAX));
+            // Each member has its own permits, so that a silent member delays no query to another.
             let permits = Arc::clone(self.query_permits.lock().entry(id).or_insert_with(new));
             let Ok(_turn) = timeout(limit, permits.acquire()).await else { return false };
             peers.query(MemberId(id), query, question, limit).await.unwrap_or(false)

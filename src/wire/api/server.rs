@@ -63,6 +63,7 @@ impl Api {
     /// Serves clients on a listener until `stop`. After that, unary calls that are open
     /// have a second to finish, and streams end.
     pub fn serve(&self, listener: Listener, stop: CancellationToken) -> BoxFuture<'_, ()> {
+        // The member records the widest set of clients that any of its listeners accepts.
         let mut widest = self.shared.services.member.audience.lock();
         *widest = listener.audience().max(*widest);
 
@@ -71,6 +72,7 @@ impl Api {
                 Ok(workers) => workers,
                 Err(error) => panic!("cannot start the threads of the API: {error}"),
             };
+            // The pulses prove to the watchdog that each API thread is running.
             workers
                 .spawn_on_each(|| self.shared.services.member.replica.pulse(WatchedPart::Clients));
 

@@ -80,6 +80,7 @@ impl Connection {
                     if lacks_quorum(&why) || matches_refusal(&why, refusals::NOT_FOR_LEARNER) =>
                 {
                     let outcome = self.send_unary(method, request_with_token(message, None)).await;
+                    // A denial shows that the login was needed, so the login's error is the cause.
                     outcome.map_err(|refused| if is_denied(&refused) { why } else { refused })
                 }
                 Err(why) => Err(why),

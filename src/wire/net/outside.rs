@@ -136,6 +136,7 @@ impl ExternalClient {
         let (progress, mut connection) = match self.take_idle_connection(&server) {
             Some(idle) => idle,
             None => {
+                // These are the times of the last read or write on this connection, and on any.
                 let progress = IoActivity([Arc::new(Instant::now().into()), self.moved.clone()]);
                 let connecting = Box::pin(self.connect(&server, proxy.as_ref(), &progress));
                 let connection =
@@ -153,6 +154,7 @@ impl ExternalClient {
             }
         }
 
+        // A server may ignore `Range` and send the whole object. `window` is then the part to keep.
         let window = request.extensions_mut().remove::<BodyWindow>();
         let exchange = async {
             let (head, body) = connection.send(request.map(Body::from)).await?.into_parts();
@@ -182,6 +184,7 @@ impl ExternalClient {
         Some((progress, connection))
     }
 
+    /// Opens an HTTP/1 connection to a server, directly or through a proxy.
     async fn connect(
         &self,
         server: &Origin,
@@ -194,12 +197,14 @@ impl ExternalClient {
             let is_late = why.kind() == io::ErrorKind::TimedOut;
             if is_late { Failure::TimedOut(text) } else { Failure::Broken(text) }
         })?;
+        // This sets socket options, so that the kernel closes the connection to a dead host.
         watch(&stream);
         // Some sandboxes lack the option.
         socket2::SockRef::from(&stream).set_tcp_notsent_lowat(TCP_NOTSENT_LOWAT_BYTES).ok();
         let stream = Filtered { io: stream, filter: progress.clone() };
 
         let mut io = self.maybe_start_tls(Box::new(stream), next).await?;
+        // TLS with the server needs a tunnel. Plain requests go to the proxy itself.
         if let Some(proxy) = proxy
             && server.is_secure
         {
@@ -257,6 +262,7 @@ async fn open_proxy_tunnel(
     to: &Origin,
 ) -> Result<Box<dyn AnyIo>, Failure> {
     let Origin { host, port, .. } = to;
+    // A host with a colon is an IPv6 address.
     let to = if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") };
     let request = Request::builder().method(Method::CONNECT).uri(&to).header(HOST, &to);
     let mut request = request.body(Body::empty()).map_err(|why| classify_http_error(&why))?;
@@ -307,6 +313,7 @@ impl IoActivity {
         timeout: Duration,
         work: impl Future<Output = Result<T, Failure>>,
     ) -> Result<T, Failure> {
+        // The timeout starts now, however long this connection has been idle.
         *self.0[0].lock() = Instant::now();
         let deadline = || {
             let [own, any] = self.0.each_ref().map(|moved| *moved.lock());
@@ -314,6 +321,7 @@ impl IoActivity {
         };
 
         let mut work = std::pin::pin!(work);
+        // Each read or write moves the deadline, so it is computed again after it has passed.
         while Instant::now() < deadline() {
             if let Ok(outcome) = tokio::time::timeout_at(deadline(), &mut work).await {
                 return outcome;

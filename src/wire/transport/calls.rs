@@ -187,6 +187,7 @@ impl Transport {
                 members::decode(&answer.body).map_err(|why| invalid_response_error(&why))
             }
             StatusCode::NOT_FOUND => Err(refusals::MEMBER_NOT_FOUND.into()),
+            // Two refusals share this status, and only the text distinguishes them.
             StatusCode::PRECONDITION_FAILED
                 if said.contains(refusals::LEARNER_NOT_READY.text()) =>
             {
@@ -278,6 +279,7 @@ impl Transport {
             .await?;
 
         let said = answer.body_text();
+        // The peer sends the text of a refusal without the prefix that clients get.
         let names = |refusal: refusals::Refusal| {
             said.contains(refusal.text().trim_start_matches("etcdserver: "))
         };

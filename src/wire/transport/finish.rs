@@ -106,12 +106,15 @@ impl Transport {
         Ok(())
     }
 
+    /// Finishes the migration from etcd: forbids the rollback on every member, and then commits the
+    /// entry that ends the migration.
     async fn finish_as_leader(&self, local: &LocalMember) -> Result<(), Status> {
         let replica = &local.replica;
         let later = |why: &dyn std::fmt::Display| Status::unavailable(why.to_string());
 
         // An earlier attempt may have committed its entry already.
         replica.linearize().await.map_err(|why| later(&why))?;
+        // A store is compatible only while a migration is unfinished.
         if !replica.reader().is_compatible() {
             return Ok(());
         }
@@ -196,6 +199,7 @@ impl Transport {
     ) -> Result<(), Status> {
         loop {
             let why = match self.hash_kv(cluster, &member.peer_ur_ls, own.revision).await {
+                // Hashes are comparable only at the same compact revision.
                 Ok(theirs) if theirs.compact_revision != own.compact_revision => {
                     Status::unavailable("a compaction ran meanwhile")
                 }

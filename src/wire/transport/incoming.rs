@@ -67,6 +67,8 @@ pub(super) async fn receive_messages(
     }
 }
 
+/// Opens a peer's stream and passes its messages to raft, until it ends or fails. Sets `has_worked`
+/// once the stream is open.
 async fn receive_until_disconnected(
     local: &LocalMember,
     sender: &SendingPeer,
@@ -140,6 +142,7 @@ async fn open_raft_stream(
         .peer_request_builder(Method::GET)
         .header(identity::RECIPIENT_ID_HEADER, identity::hex_header_value(from.id.0));
 
+    // A peer that has served clients cannot have an empty log, unless it has lost its data.
     let has_served = local.has_served_clients(from.id);
     let response = local.client.send(url, &path, request, Body::empty(), PEER_IDLE_TIMEOUT).await;
     let response = response.map_err(|why| io::Error::new(why.kind(), format!("{url}: {why}")))?;
@@ -159,6 +162,7 @@ async fn open_raft_stream(
         checked
     } else if peer_runs_kat(&local.client, headers, url).await {
         let process = identity::process_if_sent_by(headers, from.id);
+        // The peer's data must have the same origin (history) as this member's.
         let compared = local.differing.check_response(&local.replica, from.id, headers);
         compared.and_then(|()| {
             from.known.accept_process(process, has_served).map_err(Exclusion::reason)

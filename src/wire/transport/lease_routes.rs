@@ -73,6 +73,7 @@ pub(super) async fn serve_lease_renewal(
     }
 
     let ttl = replica.keep_alive_for_other(LeaseId(id)).await.map_err(failed)?;
+    // A TTL of 0 means that there is no such lease.
     if ttl <= 0 {
         return Err(lease_not_found_error());
     }

@@ -62,6 +62,7 @@ impl Network for Transport {
                 (CLAIMANT_IDENTITY_PATH, (request_builder(Method::GET), Body::empty()))
             }
             Call::Claim(cluster, asked) => {
+                // The sender has lost its raft log and asks for a new member ID, so it names none.
                 let headers =
                     identity::identity_headers(cluster, MemberId::default(), &asked.peer_urls);
                 let mut head = request_builder(Method::POST);
@@ -123,6 +124,8 @@ impl Network for Transport {
 }
 
 impl Transport {
+    /// Requests a member's store on the transport's thread, and returns the response body. `fetch`
+    /// is the request as JSON.
     async fn request_store_stream(&self, url: &str, fetch: Vec<u8>) -> io::Result<BodyReader> {
         let client = self.http_client();
         let url = url.to_owned();

@@ -59,15 +59,18 @@ pub(super) async fn post_queued_messages(
         local.report_lost_messages(to);
         tracing::debug!("peer-id" = to.to_string(), %error, "lost a message");
 
+        // This member opens no stream to an unlisted peer, so no other log line shows the failure.
         if !local.replica.reader().members().iter().any(|member| member.id == to.0) {
             local.unanswered.log_failure(to, &error);
         }
     };
 
+    // The limit of one byte takes one message at a time, and leaves the rest in the queue.
     let waiting = stream::poll_fn(|cx| messages.poll_messages(cx, 1)).flat_map(stream::iter);
     waiting.for_each_concurrent(POSTS_IN_FLIGHT_MAX, send_one).await;
 }
 
+/// POSTs one raft message to the peer's current URL, and switches to the next URL on a failure.
 async fn post_message(
     local: &LocalMember,
     to: MemberId,
@@ -92,6 +95,7 @@ async fn post_message(
 
     urls.on_url_failed(&url);
     let text = answer.body_text();
+    // The rejection may say that this member is removed, and must exit.
     local.handle_error_response(&url, answer.status, &answer.headers, &text);
     Err(io::Error::other(format!("{url} refuses a message: {}: {text}", answer.status.as_u16())))
 }

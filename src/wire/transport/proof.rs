@@ -88,6 +88,7 @@ impl Transport {
         while let Some(answer) = asked.next().await {
             if answer.is_ok_and(|answer| answer.body == hash) {
                 let mut confirmed = confirmed.lock();
+                // The cache forgets the members that have left the cluster.
                 confirmed.retain(|member, _| self.peer_urls(*member).is_ok());
                 confirmed.insert(member, hash);
                 return true;

@@ -89,6 +89,8 @@ impl Transport {
         answered.collect()
     }
 
+    /// Sends a query to the first peer URL of a member that responds, and returns the answer. A
+    /// query to this member is answered locally.
     async fn send_query(
         &self,
         to: MemberId,
@@ -131,6 +133,7 @@ impl Transport {
             StatusCode::NOT_FOUND => {
                 Err(Status::unimplemented(QueryError::Unsupported.to_string()))
             }
+            // The query's handler has failed, and the body has its gRPC code and message.
             StatusCode::UNPROCESSABLE_ENTITY => {
                 let error = serde_json::from_slice::<(i32, String)>(&answer.body);
                 let (code, text) =

@@ -154,6 +154,7 @@ impl QueueConsumer {
         mut bytes: usize,
     ) -> Poll<Option<Vec<Message>>> {
         let mut state = self.queue.state.lock();
+        // `taker` is the number of the one connection that may consume the queue.
         if state.taker != Some(self.number) {
             return Poll::Ready(None);
         }

@@ -50,6 +50,8 @@ pub(super) async fn admit_peer_request(
         .and_then(identity::parse_member_id);
     let cluster = theirs.map(|id| ClusterId(id.0));
     let history = history::parse_history_header(&headers);
+    // If the sender is from this member's old cluster, this member must stop answering: the sender
+    // would count it as a voter, although its history differs.
     if let Some((id, urls)) = identity::sender_id_and_urls(&headers)
         && is_old(&transport, &local.replica, Sender { id, urls, cluster, history }).await
     {
@@ -72,6 +74,7 @@ pub(super) async fn admit_peer_request(
         let refused = PeerError::new(StatusCode::PRECONDITION_FAILED, why);
         local.refusals.log_rejection(&refused, &headers);
         let mut response = refused.into_response();
+        // The header informs a member of the former cluster that `recover` has left it behind.
         if let Some(ClusterId(id)) = cluster
             && local.replica.was_cluster(ClusterId(id))
         {
@@ -153,6 +156,7 @@ pub(super) async fn serve_posted_message(
 
     // The acknowledgement is recorded before raft can rely on it, as on a stream.
     transport.record_posted_ack(&local, &head.headers, &message);
+    // Raft's queue counts memory, and a decoded entry takes more than its encoded bytes.
     let weight = bytes as u64 + ENTRY_OVERHEAD_BYTES * message.entries.len() as u64;
 
     let weight = usize::try_from(weight).unwrap_or(usize::MAX);

@@ -68,6 +68,8 @@ impl RejectedRequestLog {
         // A new member connects before all other members know of it, and the other way round.
         if refused.1 == UNKNOWN_SENDER_MESSAGE {
             let now = Instant::now();
+            // `unknown` has the first and the latest time of a series of such requests. Only a
+            // series that lasts is logged.
             let ongoing = state.unknown.filter(|(_, last)| now < *last + REJECTION_LOG_EVERY);
             let first = ongoing.map_or(now, |(first, _)| first);
             state.unknown = Some((first, now));

@@ -74,6 +74,7 @@ impl Transport {
         let dialled = self.shared_peer_urls(member)?;
         let old = dialled.all();
 
+        // No URL is new, so only the member's reachability is in question.
         if urls.iter().all(|url| old.contains(url)) {
             return Some(
                 self.active_since(member).is_some() || self.member_answers_at(member, &old).await,

@@ -67,6 +67,7 @@ impl Transport {
     }
 }
 
+/// Streams this member's store to a member that repairs its own.
 async fn serve_store_transfer(
     State((transport, replica)): RepairRouteState,
     request: Request,
@@ -77,6 +78,7 @@ async fn serve_store_transfer(
 
     let member = MemberId(fetch.member);
     let urls = transport.peer_urls(member).unwrap_or_default();
+    // `turn` is the permit for the one store transfer that may run at a time.
     let turn =
         states::admit(&transport, &replica, &fetch, &urls).await.map_err(|why| match why {
             TransferRefusal::Stranger => PeerError(StatusCode::FORBIDDEN, why.to_string().into()),

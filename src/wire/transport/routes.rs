@@ -51,6 +51,7 @@ type RouteResult = Result<Response, PeerError>;
 impl Transport {
     /// Builds the router of the peer port.
     pub(crate) fn peer_router(&self) -> Router {
+        // The routes with this layer serve only a sender that proves that it is a member.
         let confirmed =
             middleware::from_fn_with_state(self.clone(), proof::require_membership_proof);
         let of_raft = Router::new()
@@ -210,6 +211,7 @@ async fn serve_hash_kv(State(transport): State<Transport>, request: Request) -> 
     let _turn = local.hashes.acquire().await;
     let replica = local.replica.clone();
     let hashed = run_blocking(move || replica.read_whole(|reader| reader.hash_kv(revision))).await;
+    // The three nested errors are those of the thread, of a damaged store, and of the revision.
     let hashed = hashed.map_err(|why| internal_server_error(why.message()))?;
     let hashed = hashed.map_err(|_damage| internal_server_error("the store cannot be read"))?;
     let hashed = hashed.map_err(|why| {

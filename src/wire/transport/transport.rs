@@ -209,6 +209,7 @@ impl Transport {
     /// Connects to new members, and disconnects those that have left.
     fn update_peers(&self, list: &[pb::Member]) {
         let mut members = self.shared.members.write();
+        // `correspondents` has the send queues for senders that were not in the member list.
         let Some(AttachedPeers { local, peers, correspondents }) = &mut *members else { return };
         let is_listed = |id: MemberId| list.iter().any(|member| member.id == id.0);
 
@@ -220,6 +221,7 @@ impl Transport {
         });
 
         local.relocated.lock().retain(|id, _| is_listed(*id));
+        // A metric's label is a member ID, or the one label that all unknown senders share.
         let is_named = |name: &str| {
             name == UNKNOWN_SENDER_LABEL || identity::parse_member_id(name).is_some_and(is_listed)
         };
@@ -243,6 +245,7 @@ impl Transport {
         // list.
         correspondents.retain(|(id, queue)| {
             let Some(peer) = peers.get(id) else { return true };
+            // Outside a migration from etcd, only a sender that runs kat gets such a queue.
             if !local.replica.reader().is_compatible() {
                 peer.known.mark_as_kat();
             }
@@ -335,6 +338,7 @@ impl Transport {
 
         let AttachedPeers { local, correspondents, .. } = members;
 
+        // `correspondents` has the queues of all unlisted senders, the oldest first.
         if correspondents.len() >= UNLISTED_SENDERS_MAX
             && let Some((_, oldest)) = correspondents.pop_front()
         {
@@ -568,6 +572,7 @@ impl Peers for Transport {
         let members = self.shared.members.read();
         let Some(AttachedPeers { local, peers, correspondents }) = &*members else { return false };
 
+        // Stock etcd can be a member only during a migration, while the store is compatible.
         let suits_stock = || local.replica.reader().is_compatible() && !has_kat_entries(&message);
         let to = MemberId(message.to);
         let is_snapshot = message.r#type() == MessageType::MsgSnapshot;

@@ -79,6 +79,7 @@ impl JsonResponses {
         messages: impl Stream<Item = Bytes> + Send + 'static,
     ) -> Result<JsonResponses, Status> {
         let framed = |message: Bytes| {
+            // The buffer gets only the gRPC prefix, so it needs no further capacity.
             let prefix = begin_grpc_message(message.len(), 0).unwrap_or_default();
             Ok::<_, Infallible>([&prefix[..], &message].concat())
         };
@@ -89,6 +90,7 @@ impl JsonResponses {
         *request.headers_mut() = headers;
 
         let (parts, body) = dispatcher.respond(request).await.into_parts();
+        // A call that fails before its first message has its status in the headers.
         check_grpc_status(&parts.headers)?;
 
         Ok(JsonResponses {
@@ -130,6 +132,7 @@ impl JsonResponses {
     /// has ended.
     pub(super) async fn next_line(&mut self) -> Result<Option<Bytes>, Status> {
         let mut json = Vec::new();
+        // The reservation for the whole line, which is held until the line is dropped.
         let mut memory = None;
         let kind = &self.method.output;
         if !self.has_unfinished_message() {
@@ -140,6 +143,7 @@ impl JsonResponses {
             }
 
             if let Some(pool) = &self.pool {
+                // Twice the message's length is an estimate, which is corrected below.
                 memory = lines::reserve_json_line(Arc::clone(pool), len.saturating_mul(2)).await;
             }
             json.extend_from_slice(br#"{"result":"#);
@@ -190,6 +194,7 @@ impl JsonResponses {
     /// message's end. Fixed-width fields, maps and lists of numbers are not handled, because no
     /// response has them.
     async fn convert_next_field(&mut self, json: &mut Vec<u8>) -> Result<(), Status> {
+        // An earlier call has begun a `bytes` value, which is written as Base64 in parts.
         if self.position < self.value_end {
             let part =
                 self.read_bytes(CONVERSION_STEP_BYTES.min(self.value_end - self.position)).await?;
@@ -200,6 +205,7 @@ impl JsonResponses {
             return Ok(());
         }
 
+        // This is the innermost unfinished message, and `last` is its latest converted field.
         let Some(PartlyConvertedMessage { kind, end, last }) = self.open.pop() else {
             return Ok(());
         };
@@ -227,6 +233,7 @@ impl JsonResponses {
             last: Some(field.clone()),
         });
 
+        // The low three bits of a tag are the wire type, and type 2 is length-delimited.
         let has_length = tag & 7 == 2;
         let len = if has_length { usize::try_from(number).unwrap_or(0) } else { 0 };
         match field.kind() {
@@ -286,6 +293,7 @@ impl JsonResponses {
                     self.counter.count(&data);
                     self.unread = data;
                 }
+                // This is no error: `into_data` returns a frame that holds no data.
                 Some(Err(frame)) => {
                     if let Some(trailers) = frame.trailers_ref() {
                         check_grpc_status(trailers)?;

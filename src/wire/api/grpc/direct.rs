@@ -115,6 +115,7 @@ impl Services {
             // The gateway has reserved the memory of its request.
             let is_from_gateway = matches!(body, InboundBody::Gateway(_));
             let intake = if is_from_gateway { None } else { unsent.intake.as_ref() };
+            // `_held` keeps the request's memory reserved while the call runs.
             let (message, _held) = request::read_first_message(body, bytes_max, intake).await?;
 
             member.metrics.received_bytes.inc_by(message.len() as u64);
@@ -150,12 +151,14 @@ impl DirectCall<'_> {
         Ok(self.encode_response(response, Reply::ResponsePut).await)
     }
 
+    /// Serves a Range call, and streams the keys of a long list from the store.
     async fn range(&mut self) -> Result<GrpcResponse, Status> {
         let (response, rows) = serve!(self, range, Pieces);
 
         let Some(rows) = rows else {
             self.record_load(response.encoded_len()).log_range_response(&response);
             let kind = Reply::ResponseRange;
+            // The response takes over the memory that the service has reserved for it.
             let share = self.share.take();
             return Ok(response::respond_chunked(response, kind, self.budget, share).await);
         };
@@ -176,6 +179,7 @@ impl DirectCall<'_> {
         Ok(response::stream_range_response(&response, listing, move || {
             // Hold the memory of the response's chunks until the last chunk is sent.
             let _held = &held;
+            // The bytes were counted above, so this adds only the CPU time used since then.
             tally.count_sent_bytes(0);
         }))
     }

@@ -98,6 +98,7 @@ impl Dispatcher {
         let path = request.uri().path();
         let call = match self.services.member.metrics.calls.find(path) {
             MethodLookup::Call(call) => Arc::clone(call),
+            // The service exists, but lacks the method. The flag selects the error's text.
             MethodLookup::Service => return status::unknown_method(path, true).into_http(),
             MethodLookup::Nothing => return status::unknown_method(path, false).into_http(),
         };
@@ -233,6 +234,8 @@ impl Dispatcher {
         Ok(())
     }
 
+    /// Counts a call under its client's API version, and refuses it if it requires a leader that
+    /// this member lacks.
     fn check_headers(
         &self,
         headers: &Metadata<'_>,
@@ -241,6 +244,7 @@ impl Dispatcher {
         let version = headers.client_api_version()?;
         let kind = open.call.method.kind;
         let metrics = &self.services.member.metrics;
+        // The connection caches the counters of its first call's version, to save lookups.
         let counters = self.version.get_or_init(|| ClientVersionCounters {
             version: version.to_owned(),
             unary: metrics.client_version_counter(StreamingKind::Unary, version),
@@ -265,6 +269,7 @@ impl Dispatcher {
         Ok(())
     }
 
+    /// Runs `work` within the client's timeout, and records the call's outcome in the metrics.
     async fn run_unary_call(
         &self,
         open: CallMetricsGuard,
@@ -289,6 +294,8 @@ impl Dispatcher {
         response
     }
 
+    /// Starts a streaming call, and returns a response whose body also ends at the deadline or when
+    /// the server stops.
     async fn serve_stream(
         &self,
         open: CallMetricsGuard,
@@ -303,6 +310,7 @@ impl Dispatcher {
         // The memory is reserved before the service runs, so that a refused stream has started
         // nothing.
         let mut kept = StreamMemory::new(self.unsent.intake.as_ref());
+        // `held` is the memory of the request's message, and `kept` that of the stream itself.
         let held = Arc::clone(&request.body().held);
         if let Err(refusal) = kept.grow_to(STREAM_OVERHEAD_BYTES) {
             // On `Unavailable`, clients retry and keep their watchers and leases.
@@ -371,6 +379,7 @@ impl Dispatcher {
         let bytes_max = self.services.member.message_bytes_max();
         let status = status::translate_decoder_error(status, kind, bytes_max);
         let code = status.code();
+        // The response is rebuilt only if the translation has changed the text.
         if status.message() == text { (response, code) } else { (status.into_http(), code) }
     }
 }
@@ -402,7 +411,9 @@ impl Services {
         unsent: &UnsentBytes,
         tally: &SharedTally,
     ) -> GrpcResponse {
+        // `share` is the memory that the service has reserved for a large response, if any.
         let share = budget::take_budget_share(response.extensions_mut());
+        // A status in the headers means that the call has failed, and has no message.
         if response.headers().contains_key(&GRPC_STATUS_HEADER) {
             return response;
         }

@@ -76,6 +76,8 @@ async fn read_ahead(
 ) -> Result<(), BoxError> {
     let mut backlog = Vec::new();
     let mut is_open = true;
+    // `held` reserves the backlog's memory, and is renewed when that exceeds `held_bytes`. A
+    // backlog of one chunk needs no reservation.
     let mut held = None;
     let mut held_bytes = FORWARDED_CHUNK_BYTES_MAX;
     let mut stalled = pin!(Arc::clone(&intake).await_stall_error());
@@ -85,6 +87,7 @@ async fn read_ahead(
         let is_paused = is_open && backlog.len() >= READ_AHEAD_BYTES_MAX;
         let bytes = backlog.capacity() + if is_paused { stream_window_bytes() as usize } else { 0 };
         if bytes > held_bytes {
+            // The new reservation covers all bytes, so the old one is released first.
             drop(held.take());
             held = Some(intake.reserve_or_refuse(bytes)?);
             held_bytes = bytes;
@@ -100,6 +103,8 @@ async fn read_ahead(
                 // The call has made progress, so the stall timeout starts again.
                 stalled.set(Arc::clone(&intake).await_stall_error());
                 if backlog.is_empty() {
+                    // A drained vector keeps its capacity, which the reservation would have to
+                    // cover.
                     backlog = Vec::new();
                     held = None;
                     held_bytes = FORWARDED_CHUNK_BYTES_MAX;

@@ -58,6 +58,7 @@ impl Drop for LingeringBody {
             return;
         }
 
+        // If too many bodies are being drained, this one is dropped, and h2 resets its stream.
         let Ok(permit) = LINGER_PERMITS.try_acquire() else { return };
         let Ok(runtime) = Handle::try_current() else { return };
         runtime.spawn(async move {

@@ -73,6 +73,7 @@ macro_rules! handlers {
     }};
 }
 
+/// Creates the services, and registers a handler for every gRPC method.
 fn all_handlers(member: &Arc<Member>, keys: &Arc<KvService>) -> Handlers {
     let shared = || Arc::clone(member);
     let all = handlers! {

@@ -25,6 +25,7 @@ pub fn standby_routes(
     metrics: impl Fn() -> String + Clone + Send + Sync + 'static,
 ) -> Router {
     let unavailable = |text: &str| error_response(StatusCode::SERVICE_UNAVAILABLE, text);
+    // The process counts as live while its repair progresses, but never as ready.
     let live = || {
         get(async move |State(beacon): State<Arc<Beacon>>| {
             if beacon.is_stuck() {

@@ -110,7 +110,10 @@ impl ClientConnectionLimit {
         }
 
         loop {
+            // Despite its name, `unused` tracks all connections, and picks the idle ones to close.
             let open = self.unused.connection_count();
+            // The warning is rearmed once more than an eighth of all slots are free, which is a
+            // seventh of the open ones. A larger number need not be exact.
             let free = self.files.free_slots().min(self.free_slots_by_memory(open / 7 + 2));
             self.files.warn_if_full(free, open);
 

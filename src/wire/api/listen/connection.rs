@@ -224,6 +224,7 @@ impl Connection {
             && self.unsent.is_backed_up()
         {
             *request = request.map(|body| body.with_read_ahead(intake));
+            // The call has no message yet, so it reserves only the fixed overhead of a request.
             match intake.reserve_or_refuse(0) {
                 Ok(memory) => waiting = Some(memory),
                 Err(status) => return track_unsent_bytes(&self.unsent, status.into_http()),
@@ -316,6 +317,8 @@ pub(crate) async fn serve_client_connection(
     let received_bytes = Arc::new(AtomicU64::new(0));
     let counted = Arc::clone(&received_bytes);
     let filter = TrafficCounter { received_bytes: counted, has_sent: false, _slot: slot.clone() };
+    // An HTTP/1 client may close its sending side after the request. The wrapper hides that EOF
+    // from hyper while a response is pending.
     let responses = ResponseState::default();
     let io = responses.wrap_connection(Filtered { io, filter });
 
@@ -390,6 +393,7 @@ pub(crate) async fn drive_connection<C, E: fmt::Display>(
     C: Future<Output = Result<(), E>>,
 {
     let mut connection = std::pin::pin!(connection);
+    // This completes only if the client has sent fewer bytes than an HTTP/2 preface by then.
     let silent = async {
         tokio::time::sleep(PROTOCOL_DETECTION_TIMEOUT).await;
         if received_bytes.load(Ordering::Relaxed) >= PREFACE_BYTES {
@@ -439,6 +443,7 @@ pub(crate) fn in_memory_channel_via(
         };
 
         let (ours, theirs) = tokio::io::duplex(DUPLEX_BUFFER_BYTES);
+        // An in-memory connection has no slot: it does not count against the connection limit.
         let connection = serve_client_connection(
             shared,
             Box::new(ours),

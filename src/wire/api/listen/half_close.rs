@@ -101,11 +101,13 @@ impl Filter for HalfCloseFilter {
         let room = buffer.remaining();
         let read = ready!(Pin::new(io).poll_read(cx, buffer));
         let has_ended = match &read {
+            // A read that adds nothing to a buffer with room is the EOF.
             Ok(()) => room > 0 && buffer.remaining() == room,
             // The TLS client closed the connection without a `close_notify` alert.
             Err(why) => why.kind() == io::ErrorKind::UnexpectedEof,
         };
 
+        // hyper would drop the request at the EOF, so the EOF waits while a response is pending.
         if has_ended && self.responses.0.load(Ordering::Relaxed) != RESPONSE_NONE {
             let held =
                 self.held.get_or_insert_with(|| Box::pin(sleep(HALF_CLOSED_RESPONSE_TIMEOUT)));

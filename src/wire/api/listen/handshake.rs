@@ -30,6 +30,7 @@ pub(crate) async fn handshake_and_serve(
     let identified =
         Box::pin(stop.run_until_cancelled(handshake_and_identify(accepted, &config, &slot.usage)))
             .await;
+    // The outer `None` means a shutdown or an eviction, and the inner one a rejected client.
     let Some(Some((io, mut client))) = identified else { return };
 
     // The certificate counts as in use for as long as this guard lives.
@@ -98,6 +99,8 @@ async fn starts_with_tls(accepted: &AcceptedStream) -> Option<bool> {
     }
 }
 
+/// Does the TLS handshake, and checks the client's certificate against the revocations. Returns
+/// `None` if the connection must be closed.
 async fn accept_tls(
     accepted: AcceptedStream,
     tls: &Tls,
@@ -121,8 +124,10 @@ async fn accept_tls(
     let stream = handshake.stream;
     match tls.admit(&stream, remote) {
         Verdict::Unchecked => Some((Box::new(stream), client)),
+        // The guard ends the connection if its certificate is revoked later.
         Verdict::Accepted(registration) => Some((Box::new(registration.guard(stream)), client)),
         Verdict::Revoked(OnRevoked::Close) => None,
+        // The connection stays open, so that each request can be rejected with the reason.
         Verdict::Revoked(OnRevoked::Explain) => {
             Some((Box::new(stream), ClientInfo { is_revoked: true, ..client }))
         }

@@ -47,6 +47,7 @@ impl Workers {
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         let stop = CancellationToken::new();
         let mut workers = Vec::new();
+        // Nothing is sent: `ended` disconnects once every thread has dropped its `running`.
         let (running, ended) = mpsc::channel();
 
         for number in 0..cores.min(WORKER_THREADS_MAX) {

@@ -129,6 +129,8 @@ impl LoadTable {
             return true;
         }
 
+        // In a large table, a call gets a new entry with a probability proportional to its CPU time
+        // (`work`).
         if self.entries.len() >= UNSAMPLED_ENTRIES_MAX
             && call.dice.next_random() % ALWAYS_SAMPLED_CPU_NANOS >= record.counts.work
         {

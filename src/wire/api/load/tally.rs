@@ -72,6 +72,8 @@ impl ConnectionAccount {
         }
     }
 
+    /// Adds `counts` to the load statistics, with the CPU time and the touched keys that the meter
+    /// has counted since the last record.
     fn record_load(
         &self,
         user: Option<&Client>,

@@ -195,9 +195,12 @@ impl Load {
         current.tables.count_record(record, hashes, &mut current.dice);
     }
 
+    /// Builds the load report of the window that ends at `now`, in which recent CPU time weighs
+    /// most.
     fn report_at(&self, by: LoadGrouping, now: Instant) -> LoadReport {
         let newest = self.step_number_at(now);
         let mut all = LoadTables::default();
+        // This collects the tables of all threads, and releases the lock that it returns.
         drop(self.merge_shards(now));
         for (step, percent) in (0..=newest).rev().zip(STEP_WEIGHT_PERCENTS) {
             // The lock is held for one step at a time: the threads of the API wait for it.
@@ -207,6 +210,8 @@ impl Load {
         }
         all.prune();
 
+        // `prefixes` and `clients` have only the calls that are not in `pairs`, so their reports
+        // need both tables.
         let none = LoadTable::default();
         let (pairs, table) = match by {
             LoadGrouping::Prefix => (&all.pairs, &all.prefixes),
@@ -243,6 +248,7 @@ impl Load {
         let steps = self.merge_shards(now);
         let mut sums = BTreeMap::<_, u64>::new();
         for (_, tables) in steps.range(self.oldest_step_number(now, count)..) {
+            // `prefixes` has only the calls that are not in `pairs`, so no call counts twice.
             for entry in tables.pairs.entries.iter().chain(&tables.prefixes.entries) {
                 let Some(figure) = figure(entry) else { continue };
                 let sum = sums.entry((entry.key.as_deref(), &entry.client)).or_default();

@@ -21,6 +21,7 @@ pub(crate) fn collect_prefix_metrics(reader: &Reader, may_name: bool) -> Vec<Met
         families.retain(|family| !family.get_metric().is_empty());
     }
 
+    // Without a series for each prefix, one with an empty name keeps the metric present.
     if !may_name || quotas.is_empty() {
         let is_any_closed = quotas.iter().any(QuotaState::is_closed);
         let any = gauge_sample(&[("prefix", String::new())], is_any_closed);
@@ -34,7 +35,9 @@ pub(crate) fn collect_prefix_metrics(reader: &Reader, may_name: bool) -> Vec<Met
     families
 }
 
+/// Returns the key count, live size and history size of the largest prefixes.
 fn prefix_size_metrics(reader: &Reader) -> [MetricFamily; 3] {
+    // The empty prefix lists the top level of the keyspace.
     let mut rows = reader.list_prefixes(&[]).rows;
     rows.retain(|row| !row.is_key);
     rows.truncate(EXPORTED_PREFIXES_MAX);
@@ -63,6 +66,7 @@ fn prefix_size_metrics(reader: &Reader) -> [MetricFamily; 3] {
     ]
 }
 
+/// Returns the limit and the usage of each prefix quota, and whether it refuses new keys.
 fn prefix_quota_metrics(quotas: &[QuotaState]) -> [MetricFamily; 3] {
     let of = |name, help, value: fn(&QuotaState) -> u64| {
         let series = quotas.iter().map(|state| {

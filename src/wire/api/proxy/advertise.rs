@@ -75,6 +75,7 @@ impl ProxyMemberList {
             loop {
                 let why = self.renew_until_error(registry, forwarder, &mut lease).await.err();
                 let why = why.map(|why| why.message().to_owned());
+                // An error that repeats is logged only once.
                 if why != logged {
                     tracing::warn!(why, "cannot register the proxy");
                     logged = why;

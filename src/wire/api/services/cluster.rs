@@ -46,6 +46,8 @@ impl ClusterService {
         self.member.replica.identity().member.0
     }
 
+    /// Proposes a membership change if the quorum is safe and the caller is an administrator, and
+    /// returns the new member list.
     async fn propose_membership_change(
         &self,
         credentials: &Credentials,
@@ -100,6 +102,7 @@ impl ClusterService {
             let metrics = &self.member.metrics;
             match &outcome {
                 Ok(Some(_)) => metrics.promotions.inc(),
+                // This member does not lead, so it has made no attempt to count.
                 Ok(None) => {}
                 Err(why) => metrics
                     .failed_promotions
@@ -124,6 +127,8 @@ impl ClusterService {
 
         let deadline = Instant::now() + LEARNER_READY_TIMEOUT;
         loop {
+            // Only the leader has the match indexes, which show how much of the log each member
+            // has.
             let Some(matched) = self.member.replica.matched().await else { return Ok(None) };
             let promote = store::Request::MemberPromote(MemberPromote { member: id });
             let outcome = match self.check_learner_progress(id, &matched) {
@@ -131,6 +136,8 @@ impl ClusterService {
                 Err(why) => Err(why),
             };
 
+            // Scripts promote a learner as soon as it serves clients, which may be before the
+            // leader has its acknowledgements.
             let is_early = |why: &Status| why.message() == status::LEARNER_NOT_READY.text();
             if !outcome.as_ref().is_err_and(is_early) || deadline < Instant::now() {
                 return outcome.map(Some);
@@ -176,6 +183,7 @@ impl Cluster for ClusterService {
         let id = MemberId::derived(&peer_ur_ls, &now.to_string());
         let member = pb::Member { id: id.0, peer_ur_ls, is_learner, ..pb::Member::default() };
         let learners_max = self.member.options.learners_max;
+        // With `replaces: 0`, the new member replaces no other.
         let add = MemberAdd { member: Some(member.clone()), learners_max, replaces: 0 };
 
         let members =
@@ -232,6 +240,7 @@ impl Cluster for ClusterService {
         // kat's own commands get the unfiltered client URLs.
         let is_plain = request.extensions().get::<PlaintextCallMarker>().is_some()
             && !request.metadata().contains_key("kat-command");
+        // A client without TLS gets only the URLs that it can use.
         if is_plain && let Some(own) = self.member.plaintext_url.get() {
             for member in &mut members {
                 member.client_ur_ls.retain(|url| !url.starts_with("https://"));

@@ -104,6 +104,8 @@ impl Contender {
         // On an error or a cancellation, `call` is dropped with its state, which starts the
         // clean-up.
         let victory = match state.await_first_in_queue(lease, value).await {
+            // A txn of the call has run, so the client was permitted, and its lease has ended
+            // since.
             Err(_) if state.is_permitted && !state.queue.has_lease(lease) => None,
             outcome => Some(outcome?),
         };
@@ -129,6 +131,7 @@ impl Drop for Contender {
 }
 
 impl ContenderState {
+    /// Writes the key and waits, until the key is first in the queue and no clean-up can delete it.
     async fn await_first_in_queue(
         &mut self,
         lease: i64,
@@ -136,18 +139,24 @@ impl ContenderState {
     ) -> Result<AcquiredKey, Status> {
         let mut now = QueuePosition::default();
         loop {
+            // `now` is the latest position seen, and `self.written` the position after this call's
+            // last write. `created` is 0 if no key was seen.
             let created = now.create_revision();
             let has_joined = created != 0 && created == self.written.create_revision();
             if has_joined && now.ahead.is_some() {
                 now = self.queue.await_predecessors(&self.key, created).await?;
                 continue;
             }
+            // The key that this call wrote was deleted. The call does not queue again, because an
+            // operator frees a stuck lock that way.
             if self.written.own.is_some() && !has_joined {
                 return Err(status::KEY_RELEASED.into());
             }
 
             // A second write of a call must not replace the value of a later call.
             let new_value = if has_joined { None } else { value.clone() };
+            // The key is first, but that is a win only if its last write is this call's, or one
+            // with which another call has succeeded.
             if let (Some(kv), None) = (now.own, now.ahead) {
                 if Some(&kv) == self.written.own.as_ref() {
                     let written = self.written.header;
@@ -208,7 +217,9 @@ impl ContenderState {
         Ok(position)
     }
 
+    /// Deletes the key of a failed or cancelled call, in a limited number of attempts.
     async fn clean_up_key(mut self) {
+        // The write in flight may still create the key, so its result is needed first.
         self.await_pending_write().await.ok();
 
         // A call that never ran a txn can have a key only if its write has an unknown outcome.
@@ -222,6 +233,7 @@ impl ContenderState {
         for _ in 0..attempts {
             match self.try_delete_key().await {
                 Ok(true) => return,
+                // The queue has changed meanwhile, so the next attempt reads it again.
                 Ok(false) => {}
                 Err(why) if why.message() == status::STOPPED.text() => return,
                 Err(error) => {
@@ -257,6 +269,8 @@ impl ContenderState {
             Some(kv) if written.ahead.is_some() => kv.mod_revision,
             _ => 0,
         };
+        // This is the revision of the newest write whose call is known to have failed, or 0.
+        // `inherited` is such a write of another call.
         let abandoned = waited.max(self.inherited);
 
         // After any other write, only an older key proves that no call has returned this one.

@@ -84,6 +84,7 @@ impl Election for ElectionService {
         let pb::LeaderKey { key, rev, .. } =
             request.leader.ok_or_else(missing_leader_field_error)?;
         let not_leader = || Status::unknown("election: not leader");
+        // `rev` is the creation revision of the leader's key, which is always positive.
         if rev <= 0 {
             return Err(not_leader());
         }
@@ -100,6 +101,7 @@ impl Election for ElectionService {
         }
 
         if let Some(header) = done.header {
+            // A later `Campaign` with the same key and value can then win without a write.
             self.member.contenders.record_leader_write(header.revision);
         }
         Ok(Response::new(pb::ProclaimResponse { header: done.header }))
@@ -170,6 +172,8 @@ enum LeaderState {
 }
 
 impl ElectionObserver {
+    /// Waits for a new leader or a new value of the leader's key, and returns the response with the
+    /// observer.
     async fn next_leader_response(
         mut self,
     ) -> Result<Option<(pb::LeaderResponse, ElectionObserver)>, Status> {
@@ -177,6 +181,7 @@ impl ElectionObserver {
             match &mut self.leader {
                 LeaderState::Unknown => {
                     let (revision, kv) = self.find_or_await_leader().await?;
+                    // The empty range end watches only the leader's key.
                     let changes =
                         self.queue.watch_range(kv.key.clone(), Bytes::new(), revision + 1).await?;
                     self.leader = LeaderState::Known(Box::new(changes), Vec::new().into_iter());
@@ -188,6 +193,8 @@ impl ElectionObserver {
                         return Ok(Some((self.leader_response(kv.mod_revision, kv), self)));
                     }
                     Some(_) => {}
+                    // All received events are handled. If the watcher was cancelled, for example by
+                    // a compaction, the leader must be found again.
                     None => match changes.next_events().await? {
                         Some(next) => *events = next.into_iter(),
                         None => self.leader = LeaderState::Unknown,

@@ -71,6 +71,7 @@ impl Health for HealthService {
         &self,
         request: Request<pb::HealthCheckRequest>,
     ) -> Result<Response<HealthResponseStream>, Status> {
+        // The only known service is the empty name, which means the whole server.
         let is_known = request.into_inner().service.is_empty();
         let watch =
             HealthWatch { call: Arc::clone(&self.call), replica: self.replica.clone(), sent: None };

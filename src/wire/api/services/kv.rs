@@ -75,6 +75,7 @@ impl KvService {
         let is_small = |response: &pb::RangeResponse| {
             response.kvs.iter().all(|kv| kv.key.len() + kv.value.len() < large_response_bytes_min())
         };
+        // A get runs on this thread unless it is likely to wait for the disk (is cold).
         let is_quick_get = request.range_end.is_empty() && !member.reader().is_cold_get(&request);
         let got = if is_quick_get { Some(member.reader().range(&request)?) } else { None };
         let (mut response, rows) = match got.filter(is_small) {
@@ -88,6 +89,8 @@ impl KvService {
         Ok((response, rows))
     }
 
+    /// Serves a range that may be slow or large, and streams a long list if the call's encoding
+    /// allows it.
     async fn serve_costly_range(
         &self,
         call: &mut KvCall<'_>,
@@ -112,7 +115,9 @@ impl KvService {
             call.reserve_range_chunks().await?;
             *caller = self.member.authorize_operation(call.credentials, operation).await?;
             let list = move |reader: &Reader| reader.listing(&request);
+            // No memory reservation is passed to the read, so only its result is of use.
             let rows = run_long_read(reader, None, list).await?.0?;
+            // The frame is the response without its keys.
             return Ok((rows.frame(), Some(Box::new(rows))));
         }
 
@@ -229,6 +234,7 @@ impl KvService {
         !alarms.iter().any(|alarm| alarm.alarm() == pb::AlarmType::Corrupt)
     }
 
+    /// Serves a txn without writes from this member's store, without the raft log.
     async fn serve_read_only_txn(
         &self,
         call: &mut KvCall<'_>,

@@ -124,6 +124,8 @@ impl<'a> KvCall<'a> {
         Box::pin(self.reserve_large_request(member, operation, estimate)).await
     }
 
+    /// Reserves the memory of a request with a large estimate, or refuses a request that would
+    /// stall the writers or exceed the memory limit.
     async fn reserve_large_request(
         &mut self,
         member: &Member,
@@ -139,6 +141,8 @@ impl<'a> KvCall<'a> {
 
         // A loose estimate may be far too high, so it must not refuse the request.
         let keys = usize::try_from(member.reader().keys_total()).unwrap_or(usize::MAX);
+        // `steps` limits both the keys that the new estimate visits and the rows that a writing txn
+        // may visit.
         let steps = keys.saturating_add(TXN_VISITED_ROWS_MAX);
         if estimate.is_loose {
             let op = operation.to_op();
@@ -158,6 +162,7 @@ impl<'a> KvCall<'a> {
 
         let bytes = self.bytes_to_reserve(member, cost);
         self.share = member.reserve_response_memory(bytes, self.unsent).await?;
+        // The response has turned out too small to need a share of the response budget.
         if self.share.is_none() {
             self.reserve_small_response(member, bytes).await?;
         }

@@ -104,6 +104,7 @@ impl Kv for KvService {
 
             let encode = move |_: &Reader| {
                 let kvs = pb::RangeResponse { kvs: take(&mut whole.kvs), ..Default::default() };
+                // The zeros leave room for the message's head, which is written after the keys.
                 let mut buffer = vec![0; HEAD_BYTES_MAX];
                 buffer.reserve_exact(kvs.encoded_len() + whole.encoded_len());
                 kvs.encode_raw(&mut buffer);
@@ -128,6 +129,7 @@ impl Kv for KvService {
         let messages =
             stream::try_unfold(pieces, move |pieces| Arc::clone(&call).next_message(pieces));
         let mut response = encoded::self_encoded_response(messages.try_flatten().boxed());
+        // `next_message` reserves the unsent bytes itself, before it builds each message.
         response.extensions_mut().insert(SelfReservingStreamMarker);
         Ok(response)
     }
@@ -183,8 +185,10 @@ impl RangeStreamCall {
         };
 
         spawn_chunk_read(share, move |share| {
+            // The zeros leave room for the message's head, which is written after the keys.
             let mut buffer = vec![0; HEAD_BYTES_MAX];
             let Some(piece) = pieces.next_encoded_piece(&mut buffer)? else { return Ok(None) };
+            // The permissions may have changed since the stream began.
             self.member.check_auth_revision(&self.caller)?;
             let message =
                 finish_range_stream_message(&self.member, &piece, buffer, self.is_compressed)?;
@@ -206,6 +210,7 @@ fn finish_range_stream_message(
     if header.is_some() {
         member.fill_header(&mut header);
     }
+    // The fields are encoded in the order of their numbers, and the keys are in the middle.
     let before_kvs = pb::RangeResponse { header, ..Default::default() };
     let after_kvs = pb::RangeResponse { more, count, ..Default::default() };
     buffer.reserve_exact(after_kvs.encoded_len());
@@ -213,6 +218,7 @@ fn finish_range_stream_message(
 
     // The head has the lengths, so it is written last, right before the keys.
     let piece_bytes = before_kvs.encoded_len() + buffer.len() - HEAD_BYTES_MAX;
+    // The message has one field: a tag of one byte, the length, and the piece.
     let message_bytes = 1 + encoded_len_varint(piece_bytes as u64) + piece_bytes;
     let mut head = begin_grpc_message(message_bytes, HEAD_BYTES_MAX)?;
     write_field_header(RANGE_RESPONSE_FIELD, piece_bytes, &mut head);

@@ -69,6 +69,7 @@ pub(crate) async fn time_to_live(
         none_if_not_leader(remaining.map(|remaining| remaining.map(response)))
     };
     let there = move |leader| {
+        // With `false`, the leader does not list the lease's keys.
         abort_on_leader_change(member, leader, member.peers.lease_time_to_live(leader, id, false))
     };
     call_leader(member, here, there).await

@@ -54,6 +54,7 @@ impl<R: Clone + Send + Sync + 'static> RowStream<R> {
         .try_filter(|chunk| std::future::ready(!chunk.is_empty()))
     }
 
+    /// Returns the next chunk to send and the remainder of its batch; `None` after the last batch.
     async fn next_chunk(
         &mut self,
         piece: RowBatch<R>,
@@ -66,6 +67,7 @@ impl<R: Clone + Send + Sync + 'static> RowStream<R> {
             Some(NextChunk::Last(chunk)) => (chunk, RowBatch { rest: None, ..piece }),
             // `self.rows` is still at the start of this batch, so the batch can be read again.
             Some(NextChunk::Reclaimed) => self.read_batch(Some(piece.sent)).await?,
+            // The batch has been sent completely.
             None => {
                 let Some(rows) = piece.after else { return Ok(None) };
                 self.rows = rows;
@@ -86,6 +88,7 @@ impl<R: Clone + Send + Sync + 'static> RowStream<R> {
         let is_short = self.unsent.as_ref().is_some_and(|unsent| unsent.wants_small_chunks());
         let batch_bytes = if is_short { MEMORY_LIMITED_CHUNK_BYTES } else { ENCODE_BATCH_BYTES };
         let target = batch_bytes.max(sent + 1);
+        // `self.bytes` is the size of all rows. A batch may exceed its target by its last row.
         let capacity = self.bytes.min(target + self.longest + MEMORY_LIMITED_CHUNK_BYTES);
 
         // The engine has a copy of the rows while they are read.
@@ -106,6 +109,7 @@ impl<R: Clone + Send + Sync + 'static> RowStream<R> {
             let mut piece = Vec::with_capacity(capacity.min(target + MEMORY_LIMITED_CHUNK_BYTES));
             let has_more = read(&mut rows, &mut piece, target)?;
             let after = has_more.then_some(rows);
+            // Without a memory limit, the whole batch is sent as one chunk.
             let Some(share) = share else {
                 return Ok((piece.into(), RowBatch { sent, rest: None, after }));
             };

@@ -147,9 +147,11 @@ impl LockQueue {
         created: i64,
     ) -> Result<QueuePosition, Status> {
         loop {
+            // The nearest predecessor is the newest key that was created before this one.
             let reads = self.position_read_ops(key, SortOrder::Descend, created - 1);
             let now = QueuePosition::from_txn_response(self.run_txn(Vec::new(), reads).await?);
             let Some(ahead) = &now.ahead else { return Ok(now) };
+            // The caller's key was deleted, and may have been created again.
             if now.create_revision() != created {
                 return Ok(now);
             }

@@ -39,6 +39,8 @@ pub(crate) async fn ensure_root_password(member: &Member, password: String) -> R
 
         let password = password.clone();
         let stored = stored.unwrap_or_default();
+        // The closure returns `None` if the stored hash matches the password, so nothing must
+        // change.
         let hash = move || match bcrypt::verify(&password, &String::from_utf8_lossy(&stored)) {
             Ok(true) => None,
             _ => Some(bcrypt::hash(password, cost)),

@@ -106,6 +106,7 @@ fn check_txn_fields(request: &pb::TxnRequest, ops_max: usize) -> ValidationResul
             Some(Op::RequestPut(inner)) => check_put(inner)?,
             Some(Op::RequestDeleteRange(inner)) => check_delete_range(inner)?,
             Some(Op::RequestTxn(inner)) => check_txn_fields(inner, left)?,
+            // etcd returns this error for an operation without a request.
             None => return Err(status::KEY_NOT_FOUND),
         }
     }

@@ -102,6 +102,7 @@ struct WatchSession {
 }
 
 impl WatchSession {
+    /// Handles the client's requests until a response is ready, and returns it with the session.
     async fn next_response(
         mut self: Box<WatchSession>,
     ) -> Result<Option<(OutgoingResponse, Box<WatchSession>)>, Status> {
@@ -112,6 +113,8 @@ impl WatchSession {
             };
 
             let outgoing = async {
+                // `compacted` is set if the client wants a progress notification after each
+                // compaction.
                 while let Some(compacted) = &mut self.compacted {
                     *compacted = tokio::select! {
                         biased;
@@ -167,6 +170,8 @@ impl WatchSession {
         Ok(Some((outgoing, self)))
     }
 
+    /// Passes a request to the watch stream, or refuses a new watcher that lacks permission or
+    /// memory. `None` is the end of the client's requests.
     async fn handle_request(
         &mut self,
         request: Result<Option<pb::WatchRequest>, Status>,
