@@ -110,6 +110,8 @@ pub(super) fn routes() -> Router<NodeContext> {
     Router::new().route(APPLY_CONFIG_ROUTE, post(handle_apply_config))
 }
 
+/// Stores the fields of the operator's file in the cluster's configuration, and returns the
+/// changes.
 async fn handle_apply_config(
     State(local): State<NodeContext>,
     Json(ApplyConfigRequest { wanted: file, is_dry_run, scope }): Json<ApplyConfigRequest>,
@@ -134,10 +136,13 @@ async fn handle_apply_config(
     let failed = |why| store("read or write the configuration of the cluster", &why);
     loop {
         let found = keys::read_config(&*local.state).await.map_err(failed)?;
+        // Version 0 makes the write below succeed only while the key is still missing.
         let (cluster_json, version) =
             found.unwrap_or_else(|| (record.cluster_config.clone(), Revision(0)));
         let refuse = |field: &str, to: &Value| rejection_reason(&local, field, to);
         let (changes, spec) = wanted.compare(&cluster_json, &local.config, refuse)?;
+        // `kept` has the cluster's values of the fields that differ in the file, but were not
+        // edited.
         let mut kept = file.stored_differences(&spec);
         kept.retain(|field, _| !wanted.fields.contains_key(field));
         if changes.changed.is_empty() || is_dry_run {

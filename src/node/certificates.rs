@@ -26,6 +26,7 @@ const RENEWAL_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Returns the subject of this node's certificate: its name, host names, addresses and lifetime.
 pub(super) fn node_subject(config: &Config) -> CertificateSubject {
+    // `NODE_DNS_NAME` is in no client certificate, so it marks this one as a node's.
     let local = ["localhost", "127.0.0.1", "::1", NODE_DNS_NAME].map(str::to_owned);
     let own = [config.node_name.clone(), config.address.host.clone()];
     let mut hosts: Vec<String> = local.into_iter().chain(own).collect();
@@ -86,6 +87,7 @@ pub(super) async fn run_renewals(local: NodeContext) {
         }
 
         let renewed = local.access.renew_if_due(&node_subject(&local.location.current_config()));
+        // The status shows this pair as the problem and its fix.
         let failure = match &renewed {
             Err(Report { what, fix, .. }) => Some((what.clone(), fix.clone())),
             Ok(()) if local.access.has_tls => None,
@@ -97,6 +99,7 @@ pub(super) async fn run_renewals(local: NodeContext) {
         local.memory.update(|findings| findings.authority.failure = failure);
         update_expiry_status(&local);
 
+        // Only the first of consecutive failures is logged.
         if let Err(why) = &renewed
             && !has_failed
         {

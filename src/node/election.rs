@@ -64,6 +64,7 @@ impl Election {
         ttl_seconds: i64,
     ) -> Election {
         let owner = AgentId::from_member_or_random(member.as_ref());
+        // The lease IDs contain `owner`, so an election key shows which agent holds it.
         store.number_leases(owner.first_lease_id());
 
         let leaving = CancellationToken::new();
@@ -113,6 +114,7 @@ impl Election {
             Err(_) => tracing::warn!("the store does not answer; the lease is left to expire"),
         }
 
+        // A leader's tasks get a moment to end by themselves; other tasks are aborted at once.
         let rest = if leads { CAMPAIGN_DELAY } else { Duration::ZERO };
         let ended = timeout(rest, async { while self.tasks.join_next().await.is_some() {} });
         if ended.await.is_err() {
@@ -132,8 +134,11 @@ struct Candidate {
 }
 
 impl Candidate {
+    /// Campaigns, leads after a win, and campaigns again after a random delay, until the node
+    /// leaves.
     async fn campaign(&self) {
         loop {
+            // `None` means that the local member is stuck, so the node gives up this campaign.
             let outcome = tokio::select! {
                 biased;
                 () = self.wait_until_stuck() => None,
@@ -233,6 +238,7 @@ impl Candidate {
         }
     }
 
+    /// Follows the election and reports each change of the KAT Leader, until the node leaves.
     async fn observe_leader(&self) {
         let mut last = None;
         loop {
@@ -279,6 +285,7 @@ impl Candidate {
             "observing leader {id}"
         );
 
+        // An observation never overwrites this node's own leadership. `true` wakes the receivers.
         self.role.send_if_modified(|role| match role {
             ElectionRole::Leader(_) => false,
             _ => {

@@ -80,9 +80,11 @@ async fn watch_ledger_key(local: &NodeContext) {
     }
 }
 
+/// Synchronizes the ledger and sends a new CA key, after each change and at an interval.
 async fn sync_ledger_forever(local: &NodeContext) {
     let mut last_failure = None;
     loop {
+        // The list is read first, so that a change during this round ends the wait below.
         let members = local.replica.reader().members();
         let synced = sync_ledger(local).await;
         let sent = distribute_ca_key(local).await;
@@ -96,6 +98,7 @@ async fn sync_ledger_forever(local: &NodeContext) {
         }
         last_failure = failure.map(|report| report.what);
 
+        // The delay limits the work that a client can cause by deleting the key again and again.
         sleep(LEDGER_SYNC_DELAY).await;
         tokio::select! {
             () = local.access.changed.notified() => {}
@@ -178,6 +181,7 @@ async fn revoke_removed(local: &NodeContext) -> Result<(), Report> {
 pub(super) async fn publish_ledger(local: &NodeContext) -> Result<(), Report> {
     let mut wanted = local.access.ledger();
     wanted.advance_rotation(&member_ids(local));
+    // The local store needs no quorum, so this check comes before the linearizable read.
     if merge_stored_ledger(local) == wanted {
         return Ok(());
     }
@@ -187,12 +191,14 @@ pub(super) async fn publish_ledger(local: &NodeContext) -> Result<(), Report> {
         local.state.get(LEDGER_KEY).await.map_err(|why| store("read the revocations", &why))?;
     let stored = merge_ledger_value(local, &found.map(|kv| kv.value).unwrap_or_default());
     let members = member_ids(local);
+    // After a failed write of `access.json`, the change still holds in memory.
     let advanced = local.access.update_access_file(|saved| saved.ledger.advance_rotation(&members));
     let ledger = local.access.ledger();
     if ledger == stored {
         return advanced;
     }
 
+    // A node with another cluster UID accepts the value only if it shares this CA.
     let authority = Pki::open(&local.paths.pki_dir).map(|pki| pki.ca().key.clone());
     let value = StoredLedger {
         uid: local.read_record()?.uid,

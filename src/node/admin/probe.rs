@@ -27,12 +27,14 @@ impl EndpointProbe {
         connection: Arc<Connection>,
         limit: Duration,
     ) -> Result<EndpointProbe, Status> {
+        // `None` means that the member has no query API, like stock etcd.
         let answer = match send_query(&connection, "ping", Bytes::from_static(b"null"), limit).await
         {
             Err(why) if why.code() != Code::Unimplemented => return Err(why),
             answer => answer.ok(),
         };
 
+        // `asked` describes the member. Members of 0.3.0 respond with `null`, which does not parse.
         let mut asked = match answer.as_ref().and_then(|json| serde_json::from_slice(json).ok()) {
             Some(asked) => asked,
             None => {

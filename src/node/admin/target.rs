@@ -52,6 +52,7 @@ impl QueryTarget {
         let arguments = serde_json::to_vec(arguments).map_err(|why| malformed_query(name, &why))?;
         match self {
             QueryTarget::Node(admin) => {
+                // `asked` is the node's response to `ping`, which has its name and IDs.
                 let asked = admin.asked().await?;
                 Ok((admin.query(name, arguments, limit).await?, asked))
             }

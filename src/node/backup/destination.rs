@@ -37,6 +37,7 @@ impl RestoreDestination {
         }
         check_store_dir("dataDir", data_dir)?;
 
+        // A restore replaces all of `member`, so no part of it may lie on another disk.
         let mut obstacle = find_link_or_mount(&member);
         if obstacle.is_none() && is_mount_point(&member) {
             obstacle = Some(member.clone());
@@ -49,6 +50,7 @@ impl RestoreDestination {
         }
 
         let is_writable = |parent: &Path| access(parent, Access::WRITE_OK).is_ok();
+        // A rename cannot move a mount point, and needs write access to the parent.
         let can_move = !is_mount_point(&whole) && whole.parent().is_some_and(is_writable);
         if !whole.exists() || (can_move && find_link_or_mount(&whole).is_none()) {
             Ok(RestoreDestination::Whole(whole))

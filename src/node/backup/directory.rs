@@ -106,6 +106,7 @@ fn is_claimed_by_other(paths: &Paths) -> bool {
         claims.extend(usual.filter(|claim| !claim.has_lapsed(&owner)));
     }
 
+    // A copy has given way if it already has a backup directory of its own.
     let has_given_way = backup_dir_of_copy(&paths.data_dir).exists();
     let is_free = |claim: &BackupDirClaim| !has_given_way && claim.has_lapsed(&owner);
     // A moved node keeps its backup directory, even if other nodes share that directory.

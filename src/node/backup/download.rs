@@ -66,6 +66,7 @@ async fn copy_snapshot_stream(
         next_chunk(connection, &mut pieces).await.map_err(refused)?
     {
         let Some(before) = last.replace(blob.clone()) else {
+            // Only the first chunk gets here; with the bytes that remain, it gives the total size.
             progress.begin("Saving", remaining_bytes.saturating_add(blob.len() as u64));
             continue;
         };

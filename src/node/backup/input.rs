@@ -56,6 +56,7 @@ impl SnapshotInput {
 
         let modified = if metadata.is_file() { metadata.modified().ok() } else { None };
         let modified = modified.and_then(|time| Timestamp::try_from(time).ok());
+        // A name may hold the time and the node of a backup, and a link may have another name.
         let names = fs::canonicalize(path).into_iter().chain([path.to_owned()]);
 
         // A pipe cannot be read twice, so the unpacker detects its format while it reads.
@@ -66,6 +67,7 @@ impl SnapshotInput {
         }
         let directories = temporary_directories(data_dir);
         let mut unpacker = Unpacker::new(&directories, progress);
+        // The number is the depth of archive layers; `unpack_zip` counts its own archive.
         let unpacked = match FileFormat::detect(&head) {
             _ if !metadata.is_file() => unpacker.unpack_stream(&mut file, 0),
             // A database whose first page is damaged has a second one.
@@ -122,6 +124,8 @@ fn cannot_read(path: &Path, why: &io::Error) -> Report {
     Kind::IO.report(format!("cannot read {}", display_name(path)), fix).because(why)
 }
 
+/// Converts a failure to unpack `path` into a report. `directories` are the places for temporary
+/// files.
 fn unpack_error_report(path: &Path, why: UnpackError, directories: &[PathBuf]) -> Report {
     let name = display_name(path);
     let by_hand = "extract the snapshot yourself, and name that file";

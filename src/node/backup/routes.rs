@@ -37,6 +37,7 @@ pub(crate) fn routes() -> Router<NodeContext> {
     Router::new().route(SNAPSHOT_ROUTE, get(stream_snapshot)).route(REVISION_ROUTE, get(revision))
 }
 
+/// Responds with a snapshot of the store, which a low-priority thread writes while it is sent.
 async fn stream_snapshot(State(local): State<NodeContext>) -> Result<Response, ErrorResponse> {
     let (out, pieces) = mpsc::channel(QUEUED_CHUNKS_MAX);
     let (size, begun) = oneshot::channel();
@@ -48,6 +49,7 @@ async fn stream_snapshot(State(local): State<NodeContext>) -> Result<Response, E
             let sent = out.blocking_send(Ok(Bytes::copy_from_slice(bytes)));
             sent.map_err(|_ended| io::ErrorKind::BrokenPipe.into())
         };
+        // The store calls this with the snapshot's size, and writes to the returned writer.
         let begin = |bytes| {
             size.send(bytes).ok();
             BufWriter::with_capacity(SNAPSHOT_CHUNK_BYTES, ObservedWriter(io::sink(), send))

@@ -60,11 +60,13 @@ pub(super) fn next_entry(input: &mut dyn Read) -> io::Result<Option<Entry>> {
     if input.limit() == 0 { Err(invalid_tar_error("a header is too long")) } else { entry }
 }
 
+/// Reads extension headers up to the entry that they describe; `None` at the end of the archive.
 fn read_headers(input: &mut dyn Read) -> io::Result<Option<Entry>> {
     let mut extensions = HeaderExtensions::default();
     loop {
         let mut block = Vec::new();
         input.take(BLOCK_BYTES as u64).read_to_end(&mut block)?;
+        // A block of zeros ends the archive, and so does the end of the input.
         if block.iter().all(|byte| *byte == 0) {
             return Ok(None);
         }
@@ -76,13 +78,16 @@ fn read_headers(input: &mut dyn Read) -> io::Result<Option<Entry>> {
         match header.entry_type().as_byte() {
             // A volume label, whose size may be blank.
             b'V' => {}
+            // GNU tar's continuation of a file from the previous volume.
             b'M' => {
                 let why = "it is a later volume of a tar archive";
                 return Err(io::Error::new(io::ErrorKind::Unsupported, why));
             }
+            // Pax records, which override fields of the next entry.
             b'x' | b'X' => {
                 extensions.parse_pax_records(&read_padded_data(input, header.entry_size()?)?)?;
             }
+            // GNU tar's long name for the next entry, which ends at a zero byte.
             b'L' => {
                 let name = read_padded_data(input, header.entry_size()?)?;
                 extensions.name = name.split(|byte| *byte == 0).next().map(<[u8]>::to_vec);
@@ -126,6 +131,7 @@ impl HeaderExtensions {
         Ok(())
     }
 
+    /// Applies one pax record, unless its key is unknown or its value is empty.
     fn set_pax_field(&mut self, key: &[u8], value: &[u8]) -> io::Result<()> {
         match key {
             _ if value.is_empty() => {}
@@ -135,6 +141,7 @@ impl HeaderExtensions {
             b"GNU.sparse.size" | b"GNU.sparse.realsize" => {
                 self.sparse_size = Some(parse_decimal(value)?);
             }
+            // Sparse format 0.0 has a record for each number; 0.1 has one list with commas.
             b"GNU.sparse.offset" | b"GNU.sparse.numbytes" | b"GNU.sparse.map" => {
                 for digits in value.split(|byte| *byte == b',') {
                     self.map.push(parse_decimal(digits)?);
@@ -174,6 +181,7 @@ impl Entry {
             },
         };
 
+        // GNU tar's old format has the sparse map in the header, and in blocks after it.
         if let Some(gnu) = header.as_gnu()
             && header.entry_type().is_gnu_sparse()
         {
@@ -187,6 +195,7 @@ impl Entry {
                 has_more = more.is_extended();
             }
         } else if has_map_in_data {
+            // The map counts as data of the entry, so this call subtracts its size from `bytes`.
             map = read_sparse_map(input, &mut bytes)?;
         }
 
@@ -268,10 +277,12 @@ struct ContentReader<'a> {
 impl Read for ContentReader<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let Entry { parts, file_bytes, .. } = &mut self.entry;
+        // `at` is the position in the unpacked file, which includes the holes.
         while parts.front().is_some_and(|(offset, length)| offset + length <= self.at) {
             parts.pop_front();
         }
 
+        // After the last part, an empty part at the end of the file makes the rest a hole.
         let (offset, length) = parts.front().copied().unwrap_or((*file_bytes, 0));
         let is_hole = self.at < offset;
         let left = if is_hole { offset - self.at } else { offset + length - self.at };

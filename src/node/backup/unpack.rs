@@ -98,6 +98,8 @@ impl<'a> Unpacker<'a> {
 
         match FileFormat::detect(&head) {
             FileFormat::Database(bytes) => {
+                // A member's file is preallocated, so it may be longer than its first page
+                // declares.
                 let limit = bytes.saturating_mul(2).saturating_add(BOLT_PREALLOCATION_BYTES_MAX);
                 Ok(UnpackedSnapshot {
                     file: self.copy_to_temp_file(&mut input, bytes, limit)?,
@@ -170,6 +172,7 @@ impl<'a> Unpacker<'a> {
                     "the zip archive is compressed with method {other}"
                 ))),
             };
+            // Each entry is tried, because an archive with several snapshots is refused.
             choice.add_entry(lossy_string(record.file_path().as_bytes()), found)?;
         }
         choice.into_snapshot()
@@ -227,6 +230,7 @@ impl<'a> Unpacker<'a> {
             if copied > limit {
                 return Err(io::Error::other("it is far longer than its meta page declares").into());
             }
+            // With 0, this checks only that `FREE_DISK_BYTES_MIN` bytes remain free.
             if !has_space(directory, 0) {
                 return Err(full());
             }

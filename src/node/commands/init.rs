@@ -195,6 +195,7 @@ async fn create_and_run(
         && let Some(old) =
             old_archive(config.spec.member_settings().archive.as_ref(), &paths.data_dir).await?
     {
+        // `true` selects the restore advice for a node instead of a drop-in member.
         return Err(old.refusal(true).into());
     }
     let ports = Ports::bind(&config).await?;
@@ -215,6 +216,7 @@ async fn create_and_run(
         if !member_exists(&paths.data_dir)? {
             let peer_urls = config.advertised_peer_urls();
             let peer_urls = peer_urls.iter().map(Endpoint::to_string).collect();
+            // The cluster's ID derives from this token, so the UID makes it unique.
             let token = format!("{}/{}", record.cluster_name, record.uid);
             create(&paths.data_dir, &Origin::alone(&config.node_name, peer_urls, &token))?;
         }
@@ -227,6 +229,7 @@ async fn create_and_run(
     Ok(Box::pin(node.run(&stop, on_ready)).await?)
 }
 
+/// Describes what `init` would do, as lines of a label and a value.
 fn describe_init_plan(config: &Config, paths: &Paths, task: &InitAction) -> String {
     let mut text = String::new();
     let mut line = |name: &str, what: String| {

@@ -77,9 +77,11 @@ pub async fn start_joined_service(inputs: Inputs, news: OnJoinProgress) -> Resul
     Ok(())
 }
 
+/// Enables and starts the service, and waits until its node has no promotion pending.
 async fn start_and_wait(data_dir: &Path, news: &OnJoinProgress) -> Result<(), Report> {
     let begin = Instant::now();
     let since = Timestamp::now();
+    // A running node holds the lock of its data directory.
     let is_stopped = || Lock::check_free(data_dir).is_ok();
 
     // Enable first: a voter has to return after a reboot.
@@ -99,6 +101,7 @@ async fn start_and_wait(data_dir: &Path, news: &OnJoinProgress) -> Result<(), Re
             && !record.is_promotion_due
             && let Ok(status) = AdminClient::for_data_dir(data_dir).get::<Verdict>("/status").await
         {
+            // A node that has joined with a learner token is done without a vote.
             if status.nodes.iter().any(|row| row.is_this && row.role == Role::Voter) {
                 report_new_voter(news, status.voters, begin);
             }

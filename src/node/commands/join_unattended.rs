@@ -93,6 +93,7 @@ pub(super) async fn join_and_stop(
     let joined = stop.token.clone();
     attempt.join_and_run(&stop, Arc::clone(news), Box::new(move |_| joined.cancel())).await?;
 
+    // The receipt lets a repeated join with this token succeed, although the token is used.
     if let Some((file, text)) = join_receipt(inputs, &token)
         && let Err(why) = synced::write_in_place(&file, text.as_bytes())
     {

@@ -71,6 +71,7 @@ pub struct Departure {
 pub async fn plan_departure(inputs: Inputs, force: bool) -> Result<Departure, Failure> {
     let DataDirectory { config, paths, contents } = find_data_dir(&inputs)?;
     let data_dir = &paths.data_dir;
+    // The note is outside the data directory, so it names the cluster even if the data is lost.
     let note = earlier_node(&paths);
     let mut plan = Departure {
         cluster: note.as_ref().map_or(&config.name, |note| &note.cluster).clone(),
@@ -132,6 +133,8 @@ impl Departure {
     /// Finds out whether the node has a member to remove, and whether the others can spare it.
     async fn check_membership(&mut self, record: &NodeRecord) -> Result<(), Failure> {
         let data_dir = &self.paths.data_dir;
+        // The node is out if it was removed, or if a recovery or a restore has replaced its
+        // cluster.
         let is_out = record.state == NodeState::Removed || read_replacing_node(data_dir)?.is_some();
         self.is_copy = record.refused == Some(Exclusion::Copied);
         self.ends_cluster = !is_out && !self.is_copy && record.members == 1;
@@ -143,6 +146,7 @@ impl Departure {
             return Ok(());
         }
 
+        // `true` asks for a dry run, which removes no member.
         match self.request_removal(&record.member_id, true).await {
             Ok(removal) => self.removal = Some(removal),
             // An interrupted command has removed the member, and its node is about to exit.
@@ -153,6 +157,7 @@ impl Departure {
                 self.may_stay_listed = false;
                 return Ok(());
             }
+            // The cluster cannot be asked; the caller then requires `force`.
             Err(Failure::Other(why)) if why.is(Kind::UNREACHABLE) || why.is(Kind::NO_QUORUM) => {}
             Err(failure) => return Err(failure),
         }

@@ -71,6 +71,7 @@ pub async fn examine(inputs: Inputs) -> Result<StoppedNode, Failure> {
 
     let next = start_command(&data_dir, &environment);
     let options = replica_options(&config, &data_dir);
+    // The newest file time shows the operator when this member last wrote.
     let written = newest_mtime(&data_dir.join(MEMBER));
     let directory = data_dir.clone();
     let reading = options.clone();
@@ -94,6 +95,7 @@ pub async fn examine(inputs: Inputs) -> Result<StoppedNode, Failure> {
     let is_unfinished = data_dir.join(MEMBER).join(UNFINISHED_RECOVERY_FILE).exists();
     let advice = match (RecoveryAdvice::new(has_vote, position, member.term, &others), &replaced_by)
     {
+        // An interrupted recovery has already removed the other members, and must be completed.
         _ if is_unfinished && others.is_empty() => RecoveryAdvice::UseThis,
         // This node refuses to start.
         (RecoveryAdvice::Start, Some(by)) => RecoveryAdvice::Join(by.clone()),
@@ -164,6 +166,7 @@ pub(crate) async fn force_single_member(
     options: replica::Options,
     revision: RevisionChoice,
 ) -> Result<(), Report> {
+    // The marker keeps the revision flags, for the repetition of an interrupted recovery.
     let marker = data_dir.join(MEMBER).join(UNFINISHED_RECOVERY_FILE);
     let revision = with_interrupted_choice(revision, &marker)?;
     let choice = serde_json::to_vec(&revision).expect("numbers are JSON");
@@ -176,6 +179,7 @@ pub(crate) async fn force_single_member(
         // The marker prevents a start, so it follows the step that leaves the old cluster.
         synced::replace(&path, &path.with_extension("new"), &choice, synced::DEFAULT_MODE)
             .map_err(|why| disk("write", &path, &why))?;
+        // The member has no peers left, so its transport needs no TLS and no source address.
         Member::open(&data_dir, &options, api::Options::default(), transport(None, None)?)
     };
     let member = spawn_blocking(open).await.map_err(|why| store_open_error(&why))??;
@@ -207,6 +211,7 @@ fn store_open_error(why: &tokio::task::JoinError) -> Report {
     Kind::STORE.report("the store cannot be opened", "read the reason").because(why)
 }
 
+/// Describes the node, the members that a recovery would remove, and the advice for the operator.
 fn recovery_summary(
     record: &NodeRecord,
     position: LogPosition,

@@ -37,6 +37,7 @@ async fn choose_start_config(
     purpose: Purpose,
     record: &mut NodeRecord,
 ) -> Result<StartConfig, Failure> {
+    // These are the operator's inputs, completed with the settings that a record remembers.
     let recalled =
         |record: &NodeRecord| Inputs { purpose, ..with_node_record(inputs.clone(), record) };
 
@@ -60,6 +61,7 @@ async fn choose_start_config(
         inputs.stored = None;
     }
     let (config, ports) = load_and_bind_ports(&inputs).await?;
+    // The record takes the configuration in effect in place of its invalid one.
     if inputs.stored.is_none() {
         record.cluster_config = config.spec.cluster_json();
     }
@@ -100,6 +102,7 @@ pub(crate) async fn start_existing_node(
     on_ready: OnReady,
 ) -> Result<(), Failure> {
     Lock::check_free(&paths.data_dir)?;
+    // The start has to write, so on a full disk the reserve file gives up its space.
     space::release_reserve_if_full(&paths.data_dir);
     let stop = StopSignal::listen(SecondSignal::Exits)?;
     // Before the ports are bound: `kat-agent status` would find them in use by a node that waits.

@@ -69,6 +69,7 @@ async fn run_existing_node(
 /// Fails if `init` or `run` fails, or if the data directory is empty although the machine has had a
 /// node.
 pub async fn run_or_init(inputs: Inputs, on_ready: OnReady) -> Result<(), Failure> {
+    // `Look` needs no cluster, so this loads before it is known whether the node exists.
     let look = load(&Inputs { purpose: Purpose::Look, ..inputs.clone() })?;
     restore_node_record(&inputs, &look)?;
 

@@ -82,6 +82,7 @@ pub fn list(
             return Err(crate::backup::progress::interrupted_error().into());
         }
 
+        // An archive without an intact snapshot may be an unrelated file, so it is not listed.
         if revision.is_ok() || is_named_as_snapshot(&file) {
             let time = backup.as_ref().map_or(modified, |backup| backup.time);
             let node = backup.map(|backup| backup.owner.node);

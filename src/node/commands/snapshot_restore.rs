@@ -167,6 +167,7 @@ pub fn plan_from(
     let old = existing_node_record(place.contents, &data_dir)?;
 
     let path = &options.file;
+    // `millis` is the time of an archive's snapshot, in milliseconds since 1970.
     let SnapshotSource { input, millis, certificates } = match fetch()? {
         Some(archived) => SnapshotSource::from_archive(archived),
         None => SnapshotSource::from_input(SnapshotInput::open(path, &data_dir, progress)?),
@@ -269,6 +270,7 @@ fn existing_node_record(
             _ => Ok(Some(*record)),
         },
         DataDirContents::EtcdStore => Err(etcd_store_error(data_dir)),
+        // A directory with only the remains of an interrupted restore counts as empty.
         DataDirContents::ForeignFiles(names)
             if names.iter().all(|name| is_unfinished_restore(name)) =>
         {
@@ -356,6 +358,7 @@ impl PlannedRestore {
         let path = self.destination.path();
         let failed = |why: io::Error| disk("replace", path, &why);
         let is_whole = matches!(self.destination, RestoreDestination::Whole(_));
+        // The restored files go to the directory's owner, even if root runs the command.
         let user = FileOwner::of_path(if is_whole { path } else { data_dir }).map_err(failed)?;
         if !self.plan.has_old_store {
             self.create_directories(user)?;
@@ -380,10 +383,12 @@ impl PlannedRestore {
             self.copy_pki_dir(&new.path)?;
             record.write(&new.path)?;
         } else {
+            // The new directory will become `member` itself, so its files move up one level.
             flatten_member_dir(&new.path).map_err(failed)?;
         }
 
         if !self.certificates.is_empty() {
+            // A `pki/` inside the replaced directory has to be written into the new directory.
             let pki_dir = match self.paths.pki_dir.strip_prefix(data_dir) {
                 Ok(below) if is_whole => new.path.join(below),
                 _ => self.paths.pki_dir.clone(),

@@ -112,11 +112,15 @@ enum SnapshotOrigin<'a> {
     Endpoints(&'a RemoteCluster),
 }
 
+/// Saves a snapshot to `target`. Returns no `SavedSnapshot` for a stream, a pipe or a device, which
+/// cannot be read back.
 async fn save_from_origin(
     origin: &SnapshotOrigin<'_>,
     target: SnapshotTarget,
     progress: &Progress,
 ) -> Result<(Option<SavedSnapshot>, SnapshotNotes), Failure> {
+    // `named` is `None` for the backup directory. A stream passes `false` for `is_named`, which
+    // refuses a store that has lost keys.
     let named = match target {
         SnapshotTarget::Stream(mut out) => {
             let name = Path::new("standard output");
@@ -185,6 +189,7 @@ async fn save_from_origin(
         (None, None) => unreachable!("a file without a name was refused"),
     };
     let saved = tokio::task::block_in_place(|| verify_and_publish(partial, name, progress))?;
+    // The file is kept, but the command fails, because keys of the store are missing from it.
     match loss {
         Some(loss) => Err(incomplete_snapshot_error(loss, &saved.file, notes.warning).into()),
         None => Ok((Some(saved), notes)),
@@ -253,6 +258,8 @@ async fn write_from_origin(
         SnapshotOrigin::Directory(place) => place,
         SnapshotOrigin::Endpoints(remote) => {
             let asked = download_snapshot(remote, out, path, progress).await?;
+            // `asked` describes the member. It is current if a linearizable read has just
+            // succeeded.
             let warning =
                 if asked.is_current { None } else { Some(format!("the snapshot is from {asked}")) };
             return Ok((SnapshotNotes { source: format!("member {asked}"), warning }, None));
@@ -266,6 +273,7 @@ async fn write_from_origin(
         None
     };
     if !is_named && let Some(loss) = loss {
+        // Dropping the source closes its store, which blocks.
         tokio::task::block_in_place(|| drop(source));
         let fix = "nothing was saved. To save the intact keys and list the others, run this \
                    command with the name of a file:   kat-agent snapshot save FILE";
@@ -316,6 +324,8 @@ enum LocalSnapshotSource {
 }
 
 impl LocalSnapshotSource {
+    /// Chooses how to read the store: through its running node, from its files, or by salvaging the
+    /// intact keys of a damaged store.
     fn open(place: &DataDirectory) -> Result<LocalSnapshotSource, Failure> {
         let data_dir = &place.paths.data_dir;
         let is_running = Lock::check_free(data_dir).is_err();

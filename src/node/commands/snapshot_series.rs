@@ -45,6 +45,7 @@ pub async fn save_to_series(
     }
 }
 
+/// Saves and verifies one snapshot of a series, and then deletes the files that it supersedes.
 async fn try_save(
     remote: &RemoteCluster,
     directory: &Path,
@@ -66,6 +67,7 @@ async fn try_save(
         return Err(Kind::NO_QUORUM.report(what, fix));
     }
 
+    // The ID comes from the member and becomes part of a file name, so only hex digits pass.
     let cluster: String = member.cluster.chars().filter(char::is_ascii_hexdigit).collect();
     let name = |revision| directory.join(SeriesFile::name(time, &cluster, revision));
     let saved = tokio::task::block_in_place(|| verify_and_publish(partial, name, progress))?;

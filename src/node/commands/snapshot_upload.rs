@@ -27,6 +27,7 @@ pub fn upload_snapshot(
     path: &Path,
     progress: &Progress,
 ) -> Result<i64, Report> {
+    // `path` takes the place of a data directory: a pipe may be unpacked near it.
     let SnapshotInput { file, .. } = SnapshotInput::open(&options.file, path, progress)?;
     let hash = if options.skip_hash_check { HashPolicy::Optional } else { HashPolicy::Required };
     let revision = check_snapshot_file(&options.file, &file, hash, progress, &mut |_| {})?.revision;

@@ -135,6 +135,7 @@ pub async fn verdict<T: DeserializeOwned>(
     let record = place.contents.require_node(&place.config, &place.paths)?;
 
     let admin = AdminClient::for_data_dir(data_dir);
+    // `repair` is the report of a node whose member is closed for a repair.
     let repair = match timeout(STATUS_RESPONSE_TIMEOUT, admin.get("/status")).await {
         Ok(Ok(verdict)) => return Ok(Ok(verdict)),
         Ok(Err(Failure::Other(report))) if report.is(Kind::REPAIR_DUE) => Some(*report),
@@ -159,6 +160,8 @@ fn failed_service_error(data_dir: &Path) -> Option<Report> {
     Some(Report { why: systemctl::errors_since(Timestamp::UNIX_EPOCH), ..report })
 }
 
+/// Builds the status of a node that does not respond, with the first cause that it finds. `next` is
+/// the command that starts the node.
 async fn examine_stopped_node(
     place: &DataDirectory,
     record: &NodeRecord,
@@ -197,6 +200,7 @@ async fn examine_stopped_node(
         record.state == NodeState::JoinInProgress
             && !member.reader.voters().contains(&member.identity.member)
     });
+    // A store without members has not received its first snapshot.
     if is_joining_learner && opened.as_ref().is_ok_and(|member| member.reader.members().is_empty())
     {
         return Err(unfinished_join_error(data_dir).into());
@@ -213,6 +217,7 @@ async fn examine_stopped_node(
         .or_else(|| is_joining_learner.then(|| unpromoted_learner_error(data_dir)))
         .or_else(|| record.refused.map(|why| excluded_node_error(why, data_dir)));
     let of_file = place.config.file_error.as_ref().map(InvalidConfig::to_report);
+    // The last possible cause is a port in use, which only a trial bind reveals.
     status.cause = match of_disk.or(of_file) {
         Some(cause) => Some(cause),
         None => Ports::bind_for_restart(&place.config).await.err(),

@@ -96,6 +96,7 @@ impl ConfigFile {
 
         let at_start = self.at_start.get_or_insert_with(|| file.clone());
         pending.at_restart.extend(file.node_edits(at_start, node).into_iter().map(str::to_owned));
+        // If the new `dataDir` is an error, the status must not advise a restart.
         if pending.at_restart.iter().any(|field| field == "dataDir") {
             pending.error = empty_data_dir_error(file, &tracked.path);
             if pending.error.is_some() {
@@ -104,6 +105,7 @@ impl ConfigFile {
         }
 
         if let Ok(stored) = Spec::from_cluster_json(stored) {
+            // The baseline has each field's value when the file last agreed with the store.
             pending.unapplied = tracked.baseline.advance(file, &stored);
         }
         if let Err(why) = write_json(&data_dir.join(BASELINE_FILE), tracked) {

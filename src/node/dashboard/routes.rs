@@ -103,6 +103,7 @@ async fn respond_from_store<T: Serialize + Send + 'static>(
     let turn = STORE_READ_PERMITS.acquire().await.expect("the semaphore is never closed");
     let reader = local.replica.reader().clone();
     let found = spawn_blocking(move || {
+        // The thread holds the permit, because the read goes on if the request is cancelled.
         let _turn = turn;
         work(&reader)
     });

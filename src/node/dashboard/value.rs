@@ -61,11 +61,13 @@ pub(super) fn read_key_details(
 
     let mut found = None;
     let mut versions = Vec::new();
+    // A key under `/kat/join/` is reported as if it did not exist.
     if !is_hidden(key) {
         let request = RangeRequest { key: key.clone(), revision: at, ..RangeRequest::default() };
         found = reader.range(&request)?.kvs.pop();
         // Of a revision that is compacted, only a value that has not changed since is known.
         found = found.filter(|kv| revision <= 0 || kv.mod_revision <= revision);
+        // One more than the limit shows whether older versions exist.
         versions = reader.versions(key, LISTED_VERSIONS_MAX + 1);
     }
 

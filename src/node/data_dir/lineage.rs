@@ -47,6 +47,7 @@ pub(crate) fn record_predecessors(
     let mut ids = BTreeSet::from_iter(read_predecessor_ids(old_dir));
     ids.insert(old_member.to_owned());
 
+    // The rows follow the name of their bucket. In `members`, a row's key is a member ID.
     let mut is_in_members = false;
     let listed = bolt::read(snapshot, |item| {
         match item {
@@ -58,6 +59,7 @@ pub(crate) fn record_predecessors(
     });
     listed.map_err(|why| disk("read the snapshot for", old_dir, &why))?;
 
+    // This drops text that is no member ID, such as the empty ID of a new node.
     ids.retain(|id| u64::from_str_radix(id, 16).is_ok());
     write_lineage_file(new_dir, PREDECESSORS_FILE, &Vec::from_iter(ids).join("\n"))
 }

@@ -145,6 +145,7 @@ pub(crate) fn find_awaited_cluster(config: &Config, paths: &Paths) -> Option<Rep
     let fix = format!("start the node, or read in its log why it has not joined\n{otherwise}");
     let mut report = Kind::JOINING.report(what, fix);
     if systemctl::controls(&paths.data_dir) {
+        // The waiting service reports its reason to systemd as its status text.
         report.why = systemctl::property("StatusText").filter(|text| !text.is_empty());
     }
     Some(report)
@@ -152,6 +153,7 @@ pub(crate) fn find_awaited_cluster(config: &Config, paths: &Paths) -> Option<Rep
 
 /// Returns the error for an empty data directory on a machine that has had a node.
 pub(crate) fn lost_data_error(paths: &Paths) -> Report {
+    // The note is outside the data directory, and names the node's cluster and directory.
     let note = earlier_node(paths);
     if let Some(NodeNote { cluster, data_dir, is_undone_join: true }) = &note {
         let what =
@@ -174,6 +176,7 @@ pub(crate) fn lost_data_error(paths: &Paths) -> Report {
     };
 
     let dir = quoted(&paths.data_dir);
+    // The data still exists if the note names a directory that has a member.
     let elsewhere = note.as_ref().filter(|note| note.data_dir.join(MEMBER).exists());
     let hint = elsewhere.and_then(|note| service_setup_hint(&note.data_dir));
     let find = hint

@@ -96,6 +96,7 @@ pub fn choose(
         configured.check_writable()?;
     }
 
+    // `reason` says why the user's paths are used; `None` selects the system's.
     let reason = match purpose {
         Purpose::Run => configured.user_paths_reason(&system, own.as_ref())?,
         Purpose::Init | Purpose::Join | Purpose::Look => {
@@ -323,6 +324,7 @@ impl ConfiguredPaths<'_> {
         system: &DefaultPaths,
         own: Option<&DefaultPaths>,
     ) -> Result<Option<String>, InvalidConfig> {
+        // With a configured data directory, only the other default paths are left to choose.
         if self.data_dir.is_some() {
             return Ok(self.unwritable_default_reason(system));
         }

@@ -85,6 +85,7 @@ impl NewMemberDir {
         owner.create_owned_dir(&data_dir).map_err(failed)?;
         let lock = Lock::hold(&data_dir)?;
         complete_interrupted_restore(&data_dir).map_err(failed)?;
+        // Without a member, the data directory may be a new disk's, which belongs to root.
         if !destination.exists() {
             owner.chown_entry(&data_dir).map_err(failed)?;
         }

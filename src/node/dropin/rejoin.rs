@@ -109,6 +109,8 @@ impl<'a> Rejoin<'a> {
         added.await.map(|added: MemberAddResponse| added.members)
     }
 
+    /// Repeats a call to the cluster while it fails for a temporary reason, until the timeout.
+    /// `name` describes the call in messages.
     async fn retry<T>(
         &self,
         name: &str,
@@ -122,6 +124,7 @@ impl<'a> Rejoin<'a> {
                 Err(why) => why,
             };
 
+            // The cluster refuses a new member only until enough members have started.
             let is_transient = matches!(why.code(), Code::Unavailable | Code::DeadlineExceeded)
                 || why.message() == Status::from(NOT_ENOUGH_STARTED).message();
             if is_denied(&why) || is_unidentified(&why) {

@@ -73,6 +73,7 @@ impl MemberRestore {
         let contents = check_snapshot_file(path, &file, policy, progress, &mut |row| {
             keys.add_key_version(row);
         })?;
+        // The new cluster's ID derives from this hash, so other hosts can check their snapshot.
         let hash = hash_file(&file, progress);
         let hash = hash.map_err(|why| progress.or_interrupted(disk("read", path, &why)))?;
 
@@ -112,6 +113,7 @@ impl MemberRestore {
 
     /// Checks that this host can take part in the first host's restore.
     pub async fn check_id(&self, id: &RestoreId) -> Result<(), Report> {
+        // `first` is the name of the member on whose host the restore began.
         let Some(first) = self.first_host(id) else {
             let what = "the first host has restored another snapshot, or printed another line";
             return Err(Report::usage(what, "nothing was changed: copy its file, and its line"));
@@ -128,6 +130,7 @@ impl MemberRestore {
 
         let Origin { identity, genesis, .. } = id.origin(&self.member.name, &self.members);
         let peers = self.member.identify(&genesis.members).await?.into_iter().flatten();
+        // Only members that already run in the restored cluster count.
         let peers: Vec<_> = peers.filter(|peer| peer.cluster == identity.cluster).collect();
         for peer in &peers {
             refuse_served_member(peer, identity.member)?;
@@ -225,6 +228,7 @@ impl MemberRestore {
         create_from(new.path(), identity, progress.counting_reader(&self.file), &import_as)
             .map_err(|report| progress.or_interrupted(report))?;
 
+        // With this file, a repeated command recognizes that its restore is done.
         let path = new.path().join(MEMBER).join(RESTORE_ID_FILE);
         synced::replace(&path, &path.with_extension("new"), id.to_string().as_bytes(), 0o600)
             .map_err(|why| disk("write", &path, &why))?;

@@ -77,6 +77,7 @@ pub(super) async fn add_learner(
 ) -> Result<AddLearnerResponse, Report> {
     let AddLearnerRequest { question, peer_urls, request, hosts } = application;
     let credentials = &question.credentials;
+    // `row` is the token's record in the store; `version` guards the write to it below.
     let (row, version) = authenticate_token(local, credentials).await?;
 
     // The token is bound to `credentials.key`, so only that key may get a certificate.
@@ -85,6 +86,7 @@ pub(super) async fn add_learner(
         return Err(Kind::TOKEN.report("the certificate request is for another key", fix));
     }
 
+    // A member is known if an earlier request with this token has added it.
     let known = member_of_token(local, &row);
     let id = match &known {
         Some(member) => {
@@ -96,6 +98,7 @@ pub(super) async fn add_learner(
         }
         None => {
             let replaced = check_may_join(local, question, &row).await?;
+            // `replaces` is the ID of the dead member with the same name, or 0.
             let replaces =
                 remove_stale_learners(local, question, peer_urls, replaced.as_ref()).await?;
 
@@ -163,6 +166,7 @@ pub(super) async fn complete_join(
         // The dead member is gone by now, so it does not count as a voter that is down.
         let VoterCounts { total, up } = VoterCounts::count(&local.replica, &local.peers);
         let then = VoterCounts { total: total + 1, up: up + 1 };
+        // `None` means that the voters would have no quorum after the promotion.
         if then.tolerated_failures().is_none() {
             let what = "one more voter now would cost the cluster its quorum";
             let fix = "start the nodes that are down, and run the same command again";
@@ -276,6 +280,7 @@ async fn check_may_join(
         return Err(Kind::TOKEN.report("the token is used", fix).because(why));
     }
 
+    // `own` is the member ID that an earlier attempt with this token has got, or 0.
     let own = row.holder.as_ref().map_or(0, |holder| holder.member);
     let mut checks = 0;
     loop {
@@ -297,6 +302,7 @@ async fn check_may_join(
             return Err(stuck_voter_error("a new member could cost the quorum", &stuck, otherwise));
         };
 
+        // The check is repeated, because a voter that has just started may still be connecting.
         if checks == VOTER_CHECKS_MAX {
             let first = display_name(first);
             let what = format!("{first} is down: a new member now could cost the quorum");

@@ -97,6 +97,7 @@ impl JoinClient {
         for url in urls {
             match self.client.ask(&url, path, Some(body.to_vec()), JOIN_REQUEST_TIMEOUT).await {
                 Ok(answer) => {
+                    // The node that has responded moves to the front, for the next request.
                     self.urls.lock().sort_by_key(|other| *other != url);
                     return Ok((url, answer));
                 }

@@ -32,11 +32,13 @@ pub(crate) async fn promote_this_node(local: &NodeContext) {
     });
 
     while let Err(Report { what, why, .. }) = try_promote(local).await {
+        // The status gets each obstacle, and the log only one that differs from the last.
         if obstacle.lock().replace(what.clone()).as_ref() != Some(&what) {
             tracing::info!(event = "join_waits", why, "waiting to become a voter: {what}");
         }
         sleep(PROMOTION_RETRY_DELAY).await;
     }
+    // The callback above stays registered, so this ends its report.
     *obstacle.lock() = None;
     let node = local.config.node_name.as_str();
     tracing::info!(event = "node_joined", node, "{node} is a voter");

@@ -63,6 +63,7 @@ async fn wait_for_new_address(local: &NodeContext, tracker: &mut AddressTracker)
             }
             // A new IPv6 address may take a moment to become usable, so it is tried again.
             Err(Report { what, why, fix, .. }) => {
+                // A failure is logged once for each address.
                 if failed_at == Some(new) {
                     continue;
                 }
@@ -87,6 +88,7 @@ async fn detect_address_change(
     let urls = members.iter().flat_map(|member| local.peers.dialled_urls(MemberId(member.id)));
     let others: Vec<_> = urls.filter_map(|url| Endpoint::parse(&url).ok()).collect();
 
+    // The blocking thread needs its own tracker, which replaces the caller's afterwards.
     let mut next = tracker.clone();
     // The route to a member with a DNS name needs a name server.
     let checked = spawn_blocking(move || {

@@ -71,6 +71,7 @@ impl CertificateState {
         access.enforce_revocations(&access.ledger());
         if let Some(tls) = tls {
             tls.clients.enforce(&access.revocations, OnRevoked::Close);
+            // A revoked peer gets the reason, from which a removed member learns of its removal.
             tls.members.enforce(&access.revocations, OnRevoked::Explain);
         }
         access
@@ -119,6 +120,8 @@ impl CertificateState {
         Ok(())
     }
 
+    /// Makes the TLS listeners refuse certificates that are revoked or from a retired CA, and
+    /// updates the hash of the enforced revocations.
     fn enforce_revocations(&self, ledger: &CertificateLedger) {
         let retired: Vec<_> =
             ledger.retired.iter().filter_map(|pem| CaCertificate::parse(pem).ok()).collect();
@@ -130,6 +133,7 @@ impl CertificateState {
         let replaced_keys = ledger.replaced_keys.clone();
         let rules =
             CertificateLedger { revoked, removed, replaced_keys, ..CertificateLedger::default() };
+        // The closure returns the reason for a refusal; `None` accepts the certificate.
         self.revocations.set(move |certificate| {
             if rules.is_revoked(certificate) {
                 return Some("its certificate is revoked");
@@ -143,6 +147,7 @@ impl CertificateState {
     /// Adds client certificates to the ledger: those issued by local commands, and those that
     /// clients have presented, because older versions kept no record.
     pub(crate) fn record_client_certificates(&self) -> Result<(), Report> {
+        // A local command leaves a spool file for each certificate that it issues.
         let (files, mut records): (Vec<_>, Vec<_>) =
             read_spool_files(&self.dir).into_iter().unzip();
 
@@ -268,6 +273,7 @@ impl CertificateState {
             ledger.replaced_keys.extend(replaced.map(|old| (old, key.clone())));
 
             let Some(rotation) = &mut ledger.rotation else { return };
+            // `report` numbers this member's reports, so that a newer URL wins within one step.
             let report = match rotation.members.get(member) {
                 Some(known) if known.step > step || (known.step == step && known.url == url) => {
                     return;

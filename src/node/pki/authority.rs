@@ -102,6 +102,7 @@ pub(super) fn key_hash(key: &impl PublicKeyData) -> String {
     hex::encode(Sha256::digest(key.der_bytes()))
 }
 
+/// Returns the fields of a new certificate. A subject with hosts may also act as a server.
 fn certificate_params(
     subject: &CertificateSubject,
     terms: CertificateTimes,
@@ -113,8 +114,10 @@ fn certificate_params(
     let at = |time: i64| {
         date_time_ymd(1970, 1, 1) + Duration::from_secs(u64::try_from(time).unwrap_or_default())
     };
+    // The validity begins in the past, to allow for clock skew.
     params.not_before = at(terms.now - BACKDATED_SECONDS);
     params.not_after = at(terms.now + terms.lifetime);
+    // The serial number encodes the time of issue, with which revocations are compared.
     let serial =
         identity::new_serial_number(terms.issued).map_err(|_why| Error::RingUnspecified)?;
     params.serial_number = Some(SerialNumber::from_slice(&serial));

@@ -44,6 +44,7 @@ impl NewClientCertificate {
         }
 
         let mut terms = CertificateTimes::new(subject, Timestamp::now());
+        // The time of issue must follow each revocation of this name, or that would apply.
         terms.issued = ledger.next_issue_time(&subject.name, terms.now);
         if !(ca.facts.not_before..ca.facts.not_after).contains(&terms.now) {
             let what =
@@ -68,6 +69,7 @@ impl NewClientCertificate {
             client_ledger_entry(&facts.map_err(|why| bad_certificate_error(dir, &why))?, &ca);
 
         let retired = ledger.retired.iter().filter_map(|pem| CaCertificate::parse(pem).ok());
+        // `lineage` has the key hashes of the cluster's current and retired CAs.
         let lineage = retired.chain(bundle.0.clone()).map(|ca| ca.key).collect();
         Ok(NewClientCertificate {
             certificate,

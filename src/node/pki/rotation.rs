@@ -122,6 +122,7 @@ pub(super) fn perform_pending_steps(
     let new = parse(&rotation.new)?;
     let own = current_ca(dir)?;
     let key = read_new_ca_key(dir, &new)?;
+    // The rotation has ended without this node, which never received the new CA's key.
     let is_left_behind = rotation.phase == RotationPhase::Done && key.is_none();
     let concerns_other_ca = own.key != old.key && own.key != new.key;
     if concerns_other_ca || is_left_behind {
@@ -137,6 +138,7 @@ pub(super) fn perform_pending_steps(
     if own.key != new.key {
         write_atomically(&dir.join(CA_KEY_FILE), &key, SECRET_FILE_MODE)?;
         delete_if_exists(&dir.join(EXPIRED_CA_FILE))?;
+        // The new CA signs now, so it moves to the front, and a retired old CA can be removed.
         update_trusted_cas(dir, ledger, &new)?;
         tracing::info!(event = "ca_switched", "the new CA signs for this node");
     }
@@ -171,6 +173,7 @@ fn update_trusted_cas(
 
     let retired: Vec<_> =
         ledger.retired.iter().filter_map(|pem| CaCertificate::parse(pem).ok()).collect();
+    // The CA that signs for this node stays trusted, even if it is retired.
     bundle.0.retain(|ca| ca.key == own.key || retired.iter().all(|other| other.key != ca.key));
     if bundle.find_by_key_hash(&new.key).is_none() {
         bundle.0.push(new.clone());

@@ -58,6 +58,7 @@ pub(crate) fn endorsed_cas_pem(
     let parse = |(ca, endorsement): (&String, &String)| {
         let ca = CaCertificate::parse(ca).ok()?;
         let facts = CertificateFacts::of_pem(endorsement.as_bytes()).ok()?;
+        // An endorsement is a certificate for the new CA's key, with a reserved host name.
         let endorses_ca =
             facts.hosts == [ENDORSEMENT_HOST_NAME] && public_key_hash(&facts) == ca.key;
         if endorses_ca { Some((ca, facts)) } else { None }
@@ -66,6 +67,7 @@ pub(crate) fn endorsed_cas_pem(
 
     let mut issuers = trusted;
     let mut found = String::new();
+    // Each verified CA may have endorsed a later one, so it becomes an issuer too.
     while let Some(issuer) = issuers.pop() {
         for (ca, _) in left.extract_if(.., |(_, facts)| facts.is_signed_by(&issuer.facts)) {
             // Encode only the verified certificate: the PEM text may contain more.

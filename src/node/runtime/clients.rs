@@ -21,12 +21,14 @@ pub(super) async fn serve_when_ready(
     node: &NodeRecord,
     stop: &StopSignal,
 ) {
+    // `MemberList` gives this URL to clients without TLS, which cannot use the others.
     if let Some(url) = local.config.client_urls().iter().find(|url| !url.is_secure) {
         local.api.list_to_plaintext_clients(url.to_string());
     }
 
     let member = &lifecycle.member;
     let is_fit = match node.state {
+        // A new member must not serve if a cluster to which it belonged earlier contacts it.
         NodeState::InitInProgress => {
             !is_called(member.peers(), member.replica(), Duration::ZERO).await
         }

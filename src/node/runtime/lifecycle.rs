@@ -107,6 +107,7 @@ pub(crate) fn init_logging(config: &Config, paths: &Paths) {
     }
 
     let mut edits = config.differences.clone();
+    // A difference counts only if the operator has edited the file, not if the store has changed.
     if let Some(baseline) = ConfigFile::open(config, &paths.data_dir).baseline() {
         edits.retain(|difference| baseline.is_edit(difference));
     }
@@ -132,6 +133,7 @@ impl Node {
         lineage::check_not_replaced(&paths.data_dir)?;
 
         let tracker = AddressTracker::new(&config, inputs.last_address);
+        // Writes below a pinned directory fail if its path later leads to another directory.
         let lock = lock.pin(&paths.data_dir.join(MEMBER))?.pin(&paths.pki_dir)?;
         let opened = Box::pin(open_member(&config, &paths, &record, ports, stop)).await?;
         let Some(opened) = opened else { return Ok(()) };
@@ -161,6 +163,7 @@ impl Node {
         let lifecycle =
             Lifecycle::start((member, repairs), lock, peers, metrics, &web_routes(&local), &upkeep);
 
+        // A node that has joined in another process still has to promote itself.
         let learner = if record.is_promotion_due { Some(local.clone()) } else { None };
 
         // The join needs the peer port, on which the snapshot arrives. It ends before clients are
@@ -181,6 +184,7 @@ impl Node {
         clients::serve_when_ready(&lifecycle, &local, clients, &record, stop).await;
         let environment = inputs.environment.clone();
         tasks::spawn_background_tasks(&lifecycle, &local, inputs);
+        // The tracker also watches for the addresses that earlier runs have lost.
         let tracker = tracker.awaiting(record.lost_addresses.clone());
         let closer = lifecycle.closer.clone();
         lifecycle.spawn(moves::follow(local.clone(), tracker, tls, served.joining, closer));
@@ -258,12 +262,14 @@ async fn open_member(
         },
         ..Setup::default()
     };
+    // `true` says that the member owns the process, so the repairs handle its disk failures.
     let mut repairs = Repairs::new(&data_dir, true, setup.clone());
 
     if !certificates::are_up_to_date(config, paths) {
         // Check the store before writing certificates, because a refused start must change no file.
         let data_dir = data_dir.clone();
         match repairs.blocking(move || Member::check(&data_dir)).await {
+            // Damage that a repair can fix does not refuse the start.
             Err(report) if report.is_damage() && repairs.is_possible(Fault::Store) => {}
             checked => checked.map_err(advise)?,
         }
@@ -285,6 +291,7 @@ async fn open_member(
 
     let Listeners { clients, peers, metrics } = &served.member;
     let asker = FenceClient { peers: &transport, config, paths };
+    // The last three branches act only once the member is closed for a repair.
     let member = tokio::select! {
         opened = repairs.open(Sockets { clients, peers, metrics }, &transport, open) => opened,
         never = standby::serve_repair_status(&repairs) => never,
@@ -445,6 +452,8 @@ impl ServingNode<'_> {
             _ => NodeState::Initialised,
         };
         if self.record.state == NodeState::Joined {
+            // `earlier` is the node that this directory held before the join, which is now
+            // complete.
             self.record.earlier = None;
         }
 
@@ -466,6 +475,7 @@ impl ServingNode<'_> {
     /// Restores the cluster's keys (`keys.rs`), and copies a new configuration from the store into
     /// the node record. Returns whether the record has changed.
     async fn sync_cluster_keys(&mut self, state: &dyn StateStore) -> bool {
+        // The record has an election key only while this node is the KAT Leader.
         let is_leader = self.record.election_key.is_some();
         let found = keys::repair_cluster_keys(
             state,
@@ -474,6 +484,7 @@ impl ServingNode<'_> {
             is_leader,
         )
         .await;
+        // The caller waits for changes of the keys after this revision.
         self.seen = found.as_ref().ok().map(|(_, revision)| *revision);
         let newer = match found {
             Ok((json, _)) => self.apply_stored_config(json),
@@ -513,6 +524,7 @@ impl ServingNode<'_> {
 
         let reader = self.lifecycle.member.replica().reader();
         let quota = store_quota_bytes(spec.store_quota_mib, &self.paths.data_dir);
+        // The node has started with a known configuration, so its quota is never refused.
         let is_known = json == self.record.cluster_config;
         if !is_known && quota <= reader.sizes().in_use {
             keys::log_unusable_config("storeQuotaMiB: the store is larger than that");
@@ -551,6 +563,7 @@ impl ServingNode<'_> {
         let replica = self.lifecycle.member.replica();
         let mut members = replica.reader().members();
         let mut moves = self.location.subscribe();
+        // The first round then records an address that has changed before the subscription.
         moves.mark_changed();
 
         loop {

@@ -30,6 +30,7 @@ pub(super) async fn serve_repair_status<T>(repairs: &Repairs) -> T {
 
     let own = repairs.clone();
     let other = repairs.clone();
+    // Commands other than the status get the repair's progress as an unreachable node's error.
     let refuse = async move || {
         let Report { what, why, fix, .. } = other.progress();
         ErrorResponse::from(Report { why, ..Kind::UNREACHABLE.report(what, fix) })
@@ -56,6 +57,7 @@ pub(super) async fn wait_for_exclusion(
     record: &NodeRecord,
 ) -> Result<Report, Report> {
     let closed = repairs.closed().await;
+    // The node can ask its peers only if the saved peer list is that of the closed member.
     let Some((own, others)) = repairs.recorded().filter(|(own, _)| closed == Some(*own)) else {
         return std::future::pending().await;
     };
@@ -64,6 +66,7 @@ pub(super) async fn wait_for_exclusion(
     loop {
         if let Some(by) = asker.find_replacing_node(own, &others).await {
             let member_dir = data_dir.join(MEMBER);
+            // The marker is a file in `member/`, which a damaged node may have lost.
             synced::create_dir_all(&member_dir).map_err(|why| disk("create", &member_dir, &why))?;
             mark_cluster_replaced(data_dir, &by)?;
             return Ok(cluster_replaced_error(&by, data_dir));

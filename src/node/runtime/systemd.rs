@@ -55,6 +55,7 @@ pub(super) async fn while_joining<T>(catch_up: impl Future<Output = T>) -> T {
     without_blocking_boot(Duration::from_secs(READY_DELAY_SECONDS_MAX), catch_up).await
 }
 
+/// Reports readiness to systemd after a limited wait, and then each change of the node's status.
 async fn report_readiness_and_status(local: &NodeContext) {
     let replica = &local.replica;
     let mut seconds_with_leader = 0;

@@ -58,7 +58,9 @@ fn delete_backups(config: &Config, paths: &Paths, needed: u64, is_space_held: &m
 /// never returns.
 pub(super) async fn monitor_snapshot_space(local: &NodeContext) {
     let in_use = || local.replica.reader().stored_bytes();
+    // Growth counts from the store's smallest size since room was last made.
     let mut smallest = in_use();
+    // This remembers between calls that deleting backups has freed too little.
     let mut is_space_held = false;
     let mut backups = 0;
     for check in 0_u32.. {
@@ -70,7 +72,9 @@ pub(super) async fn monitor_snapshot_space(local: &NodeContext) {
         let growth = store - smallest;
         let needs_room = free < LOW_FREE_SPACE_BYTES && growth >= STORE_GROWTH_BYTES_MIN;
 
+        // The reserve file and old backups are deleted for a snapshot, so they count as room.
         let room = |backups| free + reserve_file_bytes(&local.paths.data_dir) + backups;
+        // The backups are measured at each check only while space is short.
         if check.is_multiple_of(CHECKS_PER_BACKUP_SCAN) || room(0) < 4 * store || needs_room {
             let config = Arc::clone(&local.config);
             let paths = Arc::clone(&local.paths);
@@ -89,6 +93,7 @@ pub(super) async fn monitor_snapshot_space(local: &NodeContext) {
             smallest = store;
         } else if !local.peers.is_receiving_snapshot() {
             let bytes = Transport::largest_snapshot(room(backups));
+            // This converts bytes on disk into the uncompressed size of a store.
             let bytes = local.replica.reader().fitting_into(bytes);
             local.memory.update(|findings| findings.snapshot_room_bytes = Some(bytes));
         }

@@ -31,6 +31,7 @@ pub(super) fn client_expiry_problems(
     now: Timestamp,
     setup: ClusterSetup,
 ) -> Vec<Problem> {
+    // Several members report one certificate, so it is keyed by its expiry and its name.
     let mut found = BTreeMap::<_, (i64, BTreeSet<IpAddr>)>::new();
     for certificate in rows.iter().flat_map(|row| &row.extra.notes.certificates) {
         let entry = found.entry((certificate.ends, &certificate.name));

@@ -19,9 +19,11 @@ pub(super) fn add_endpoint_problems(
 ) {
     let mut foreign = Vec::new();
     let mut failed = Vec::new();
+    // A voter with a fault has its own problem already, so its endpoint adds none.
     let is_reported = |row: &Row| row.role == Role::Voter && row.fault.is_some();
     for EndpointProbe { connection, asked, .. } in probes {
         let url = connection.url.clone();
+        // Two clusters can have the same IDs, so the member's start time is compared too.
         let is_same = |row: &&Row| {
             let started = row.extra.notes.details.get("started");
             let started = started.and_then(|it| Deserialize::deserialize(it).ok());
@@ -30,6 +32,7 @@ pub(super) fn add_endpoint_problems(
         };
         match verdict.nodes.iter().find(is_same) {
             None => foreign.push(url),
+            // A learner serves no linearizable read, so it passes without one.
             Some(row) if asked.is_current || (row.role == Role::Learner && row.fault.is_none()) => {
                 verdict.endpoints.push((url, row.member.clone()));
             }

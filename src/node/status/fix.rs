@@ -34,6 +34,7 @@ pub fn direct(
         urls = Vec::from_iter(verdict.endpoints.iter().map(|(url, _)| &**url)).join(",");
     }
 
+    // This returns `None` for a fix that stays as it is.
     let directed = |fix: &str| {
         let (words, commands) = fix.split_at(fix.rfind(": etcdctl ")? + 2);
         // Other text is a name, or the advice of an earlier release.

@@ -26,6 +26,7 @@ pub(super) fn full_store_problem(status: &Verdict, has_alarm: bool) -> Option<Pr
         None => has_alarm,
     };
     let full: Vec<_> = status.member_facts().filter(is_full).collect();
+    // The worst store is the one whose remedy costs most.
     let worst = full.iter().max_by_key(|facts| {
         (full_store_cause(facts), facts.history.is_some(), quota_used_percent(facts))
     });
@@ -88,8 +89,10 @@ fn describe_store_contents(facts: &NodeFacts) -> String {
     }
 }
 
+/// Returns the remedy for what fills the `worst` store, followed by the etcdctl commands for it.
 fn full_store_advice(status: &Verdict, worst: &NodeFacts, has_alarm: bool) -> String {
     let largest = status.member_facts().map(|it| it.store_bytes.unsigned_abs()).max().unwrap_or(0);
+    // The suggested quota is twice the largest store.
     let mib = (2 * largest).div_ceil(1 << 20);
     let has_nodes = status.setup == ClusterSetup::Nodes;
     let raise = if has_nodes {
@@ -111,11 +114,13 @@ fn full_store_advice(status: &Verdict, worst: &NodeFacts, has_alarm: bool) -> St
 
     let setting = status.setup.choose_advice("storeCompactionHours", "--auto-compaction-retention");
     let loss = compaction_loss_warning(status);
+    // The two commands are the compaction and the defragmentation, each if it is needed.
     let (words, commands) = match full_store_cause(worst) {
         FullStoreCause::Freed if has_nodes => {
             ("wait: the nodes free the rest".to_owned(), [None; 2])
         }
         FullStoreCause::Freed => ("free the rest".to_owned(), [None, defrag]),
+        // The member has not reported its history, so a compaction may free too little.
         FullStoreCause::History if worst.history.is_none() => (
             format!(
                 "if it stays full after a compaction, {raise}. First compact the history{loss}"

@@ -21,6 +21,7 @@ pub(super) fn merge_similar(problems: Vec<Problem>, rows: &[Row]) -> Vec<Problem
                 continue 'next;
             }
 
+            // The text joins the group on trial, and leaves it again if the merge fails.
             texts.push(problem.text.clone());
             if let Some(text) = merge_sentences(texts, rows) {
                 merged.text = text;
@@ -33,6 +34,8 @@ pub(super) fn merge_similar(problems: Vec<Problem>, rows: &[Row]) -> Vec<Problem
     groups.into_iter().map(|(merged, _)| merged).collect()
 }
 
+/// Merges texts word by word; `None` unless they differ in exactly one member name, and otherwise
+/// only in figures.
 fn merge_sentences(texts: &[String], rows: &[Row]) -> Option<String> {
     let texts: Vec<Vec<_>> = texts.iter().map(|text| text.split(' ').collect()).collect();
     let mut merged = Vec::new();

@@ -50,6 +50,7 @@ pub(super) fn migration_lines(rows: &[Row], phase: MigrationPhase) -> Vec<Line> 
             vec![line("Migration", "finished: no member can go back to etcd".to_owned())]
         }
         MigrationPhase::Compatible => {
+            // A member that still runs etcd is in none of the groups.
             let ways = format_member_groups(
                 rows,
                 &|Row { extra, .. }| {

@@ -19,6 +19,7 @@ pub(super) fn address_change_problems(status: &Verdict) -> Option<Vec<Problem>> 
     }
 
     let this = status.nodes.iter().find(|node| node.is_this)?;
+    // `now` has the URLs that the node reports; `this.peer_urls` has those in the member list.
     let now = &this.fresh()?.peer_urls;
     let parsed = |urls: &[String]| urls.iter().map(|it| Endpoint::parse(it)).collect::<Vec<_>>();
     if now.is_empty() || this.peer_urls.is_empty() || parsed(now) == parsed(&this.peer_urls) {
@@ -69,6 +70,7 @@ pub(super) fn wrong_address_problem(facts: &NodeFacts, has_quorum: bool) -> Opti
     let host = url.host()?;
     let is_other = match host.parse::<IpAddr>() {
         Ok(ip) => ip != listening,
+        // A host name cannot be compared, so it is suspect only if no peer can connect to it.
         Err(_) => facts.is_unreached,
     };
     if !is_other {

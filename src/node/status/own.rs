@@ -112,6 +112,7 @@ fn newest_client_certificates(ledger: &CertificateLedger) -> Vec<ClientCertifica
     newest.into_iter().map(certificate).collect()
 }
 
+/// Completes a member's facts with the node's cached findings, its addresses and the KAT Leader.
 async fn with_node_facts(local: NodeContext, facts: NodeFacts) -> NodeFacts {
     let (kat_leader, ()) = tokio::join!(read_kat_leader(&local), pending::refresh(&local));
     let spec = &local.config.spec;

@@ -35,9 +35,11 @@ pub fn judge(survey: Survey, setup: ClusterSetup, cluster: String, uid: String) 
     verdict
 }
 
+/// Collects the problems of the quorum, of the cluster and of each member, unsorted and unmerged.
 fn find_all_problems(status: &Verdict) -> Vec<Problem> {
     let rows = &status.nodes;
     let setup = status.setup;
+    // If a changed address explains the missing quorum, the usual advice for voters is wrong.
     let mut found = moved::address_change_problems(status)
         .unwrap_or_else(|| voters::find_voter_problems(status, setup));
     found.extend(alarm_problems(status, setup));
@@ -66,7 +68,9 @@ fn find_all_problems(status: &Verdict) -> Vec<Problem> {
     found
 }
 
+/// Returns a problem for each alarm, and one for all stores that are at or near their quota.
 fn alarm_problems(status: &Verdict, setup: ClusterSetup) -> Vec<Problem> {
+    // Alarms are replicated, so the member that has applied most has the current list.
     let newest = status.member_facts().max_by_key(|facts| facts.applied_index);
     let mut found = Vec::new();
     let mut is_at_quota = false;
@@ -93,6 +97,7 @@ fn alarm_problems(status: &Verdict, setup: ClusterSetup) -> Vec<Problem> {
                 let text = format!("the disk of {name} is nearly full, and {effect}");
                 (text, format!("{FULL_DISK_HINT}; {then}"))
             }
+            // No full disk explains this alarm, so `full_store_problem` reports it below.
             "NOSPACE" => {
                 is_at_quota = true;
                 continue;
@@ -136,6 +141,7 @@ fn full_disk_problem(facts: &NodeFacts) -> Option<Problem> {
     Some(Problem::new(Health::Degraded, text, FULL_DISK_HINT))
 }
 
+/// Reports a member's certificate that has expired, or whose renewal is overdue.
 fn certificate_expiry_problem(
     facts: &NodeFacts,
     now: Timestamp,
@@ -216,6 +222,7 @@ fn unfinished_join_problem(node: &Row) -> Option<Problem> {
 fn overdue_backup_problem(node: &Row) -> Option<Problem> {
     let facts = node.facts.as_ref().filter(|facts| facts.up_seconds > STARTUP_GRACE_SECONDS)?;
     let interval = 60 * u64::from(facts.backup_interval_minutes.filter(|minutes| *minutes > 0)?);
+    // A store that has not changed since its last backup needs no newer one.
     if facts.backup.as_ref().is_some_and(|backup| backup.revision == Some(facts.revision)) {
         return None;
     }

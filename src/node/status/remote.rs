@@ -44,6 +44,8 @@ pub async fn at_endpoints(remote: &RemoteCluster) -> Result<Verdict, Report> {
     Err(failure.unwrap_or_else(|| endpoints_error("status", &refusals)))
 }
 
+/// Gets the cluster's status through the member `first`. If that member has no query API, asks one
+/// that has, or else uses only etcd's API.
 async fn status_via_member(
     remote: &RemoteCluster,
     first: &EndpointProbe,
@@ -52,6 +54,7 @@ async fn status_via_member(
         other.share_token(&first.connection);
     }
 
+    // `looks` keeps the checks through etcd's API, so that they run at most once.
     let mut looks = None;
     let answer = if first.has_queries {
         send_status_query(remote, &first.connection).await?

@@ -17,6 +17,7 @@ pub(super) fn snapshot_space_problems(status: &Verdict, setup: ClusterSetup) -> 
     status.member_facts().filter_map(|facts| snapshot_space_problem(facts, store, setup)).collect()
 }
 
+/// Reports a member whose disk has room for less than one and a half snapshots of `store` bytes.
 fn snapshot_space_problem(facts: &NodeFacts, store: u64, setup: ClusterSetup) -> Option<Problem> {
     let room = facts.snapshot_room_bytes.filter(|room| *room < store.saturating_add(store / 2))?;
     if facts.disk.is_some_and(|disk| disk.is_short) {

@@ -32,6 +32,7 @@ pub(crate) async fn log_on_signal_without_member(
     }
 }
 
+/// Logs this member's own state in one line.
 async fn log_status(local: &NodeContext) {
     let facts = local.observer.facts().await;
     let reader = local.replica.reader();

@@ -60,12 +60,14 @@ impl Verdict {
         let Survey { now, is_compatible, rows: mut nodes, .. } = survey;
         nodes.sort_by(|a, b| (&a.name, &a.member).cmp(&(&b.name, &b.member)));
         for row in &mut nodes {
+            // This adds the private notes, which name keys or clients, to the public ones.
             row.extra.notes.reveal();
         }
         let migration = migration::resolve_phase(&mut nodes, is_compatible);
         let tally::VoterTally { voters, voters_up, tolerates, has_quorum } =
             tally::tally_voters(&mut nodes);
 
+        // Only the members that have responded in this survey count.
         let facts: Vec<NodeFacts> = nodes.iter().filter_map(Row::fresh).cloned().collect();
         let newest = facts
             .iter()

@@ -50,6 +50,7 @@ fn count_responding_voters(status: &Verdict) -> usize {
     status.nodes.iter().filter(|node| is_responding_voter(node)).count()
 }
 
+/// Returns the most serious problem of the quorum or of the raft leader, if there is one.
 fn quorum_problem(status: &Verdict, setup: ClusterSetup) -> Option<Problem> {
     let Verdict { voters, voters_up, seen_by, has_quorum, .. } = status;
     let needed = voters / 2 + 1;
@@ -68,6 +69,7 @@ fn quorum_problem(status: &Verdict, setup: ClusterSetup) -> Option<Problem> {
         return Some(Problem::new(Health::Critical, text, fix));
     }
 
+    // Enough voters respond, but `voters_up` counts only those that also replicate.
     if !has_quorum && *voters_up < needed {
         let text = format!(
             "no quorum: {needed} of {voters} voters are needed to write, and too few of those that \
@@ -82,6 +84,7 @@ fn quorum_problem(status: &Verdict, setup: ClusterSetup) -> Option<Problem> {
     }
 
     let knows_leader = status.member_facts().any(|it| it.raft_leader.is_some());
+    // A known leader that does not respond here is no sign of an election.
     let is_out_of_reach = knows_leader && count_responding_voters(status) < needed;
     if status.raft_leader.is_none() && !is_out_of_reach {
         let text = "the voters are electing a raft leader";
@@ -113,6 +116,7 @@ pub(super) fn unchecked_member_problem(row: &Row) -> Option<Problem> {
     Some(Problem::new(row.health_without(), text, ADD_ENDPOINT_HINT))
 }
 
+/// Reports a member that does not respond, and distinguishes a broken link from a stopped member.
 fn down_member_problem(node: &Row, status: &Verdict, setup: ClusterSetup) -> Option<Problem> {
     if node.is_up() {
         return None;
@@ -121,6 +125,7 @@ fn down_member_problem(node: &Row, status: &Verdict, setup: ClusterSetup) -> Opt
     let name = &node.name;
     let urls = node.peer_urls.join(", ");
     let reason = node.reason.as_deref().unwrap_or("unknown");
+    // `reached` has the IDs of the voters to which that row's member has connected.
     let reaches =
         |row: &&Row| row.checks().is_some_and(|checks| checks.reached.contains(&node.member));
     if let Some(witness) = status.nodes.iter().filter(|row| !row.is_this).find(reaches) {
@@ -134,6 +139,7 @@ fn down_member_problem(node: &Row, status: &Verdict, setup: ClusterSetup) -> Opt
         return Some(Problem::new(node.health_without(), text, fix));
     }
 
+    // A member publishes its name at its first start.
     if name.is_empty() {
         let text = format!("a member was added for {urls}, and never started");
         let fix = if status.has_quorum {
@@ -161,6 +167,7 @@ fn down_member_advice(node: &Row, status: &Verdict, setup: ClusterSetup) -> Stri
 
     let on_node = format!("run   kat-agent status   on {name}");
     let look = setup.choose_advice(&on_node, "read its log");
+    // An old member must not be started if a recovery or a restore has replaced its cluster.
     let unless = setup.choose_advice(REPLACED_CLUSTER_WARNING, RESTORED_CLUSTER_WARNING);
     let start = format!("start it there: {START}");
     let start = setup.choose_advice(&start, "start it, or read in its log why it has stopped");
@@ -241,6 +248,7 @@ fn lagging_voter_problem(node: &Row, status: &Verdict, setup: ClusterSetup) -> O
         return None;
     }
 
+    // The duration is shown only for a stall that is too long for an election to explain.
     let time = match node.checks().and_then(|checks| checks.stalled_seconds) {
         Some(seconds) if seconds >= ELECTION_MAX => format!(" for {}", duration(seconds)),
         _ => String::new(),
