@@ -36,8 +36,9 @@ pub(super) fn set_aside_damaged_files(
         if target.is_dir() {
             pinned::remove_dir_all(&target)?;
         }
-        synced::rename(part, &target)?;
+        // The directory must have a durable name before it holds the only name of a file.
         synced::sync_directory(member_dir)?;
+        synced::rename(part, &target)?;
     }
 
     let needed = room_to_keep(directory_size_bytes(&directory));

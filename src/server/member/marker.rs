@@ -128,6 +128,7 @@ pub(crate) fn replace_snap_with_marker(member_dir: &Path, new_name: &str) -> io:
         for entry in entries {
             pinned::rename(entry.path(), aside.join(entry.file_name()))?;
         }
+        sync_directory(&aside)?;
         pinned::remove_dir(&snap)?;
     }
     sync_directory(member_dir)

@@ -200,8 +200,9 @@ impl Host for DataDirHost {
         let keep = || {
             unless_missing(pinned::remove_dir_all(former.join(MEMBER)))?;
             pinned::create_dir_all(&former)?;
-            synced::rename(&self.member_dir, &former.join(MEMBER))?;
-            synced::sync_directory(&self.data_dir)
+            // The directory must have a durable name before it holds the only name of a file.
+            synced::sync_directory(&self.data_dir)?;
+            synced::rename(&self.member_dir, &former.join(MEMBER))
         };
         keep().map_err(|why| disk("move aside", &self.member_dir, &why))
     }
@@ -267,6 +268,7 @@ impl DataDirHost {
         let inside = unfinished.join(MEMBER);
         pinned::create_dir_all(&inside)?;
         synced::sync_directory(&unfinished)?;
+        synced::sync_directory(member_dir)?;
         for part in parts {
             synced::rename(&part, &inside.join(part.file_name().unwrap_or_default()))?;
         }
