@@ -274,5 +274,5 @@ fn move_node_files(data_dir: &Path, kept_in: &Path) -> io::Result<()> {
         unless_missing(fs::rename(&file, kept_in.join(name)))?;
         sync_directory(kept_in)?;
     }
-    sync_directory(data_dir)
+    Ok(())
 }

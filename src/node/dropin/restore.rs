@@ -230,7 +230,7 @@ impl MemberRestore {
 
         // With this file, a repeated command recognizes that its restore is done.
         let path = new.path().join(MEMBER).join(RESTORE_ID_FILE);
-        synced::replace(&path, &path.with_extension("new"), id.to_string().as_bytes(), 0o600)
+        synced::write(&path, id.to_string().as_bytes(), 0o600)
             .map_err(|why| disk("write", &path, &why))?;
         if let Some(first) = self.first_host(id).filter(|first| **first != self.member.name) {
             record_first_host(new.path(), first)?;

@@ -25,9 +25,10 @@ const FIRST_HOST_FILE: &str = "awaits-first-host";
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Records that the member in `data_dir` has followed the restore of the member `first`.
+/// The caller then moves the file into place with the rest of the member, and syncs its name.
 pub fn record_first_host(data_dir: &Path, first: &str) -> Result<(), Report> {
     let path = data_dir.join(MEMBER).join(FIRST_HOST_FILE);
-    let written = synced::replace(&path, &path.with_extension("new"), first.as_bytes(), 0o600);
+    let written = synced::write(&path, first.as_bytes(), 0o600);
     written.map_err(|why| disk("write", &path, &why))
 }
 
