@@ -233,7 +233,7 @@ impl Write for PartialFile<'_> {
         let written = self.file.write(bytes)?;
         self.bytes += written as u64;
         if self.bytes / BYTES_BETWEEN_FSYNCS > before / BYTES_BETWEEN_FSYNCS {
-            // This sync only spreads the writes. `finish` makes the file durable.
+            // This sync only spreads the writes, so no test misses it. `finish` makes them durable.
             synced::sync_data(&self.file.file)?;
         }
         Ok(written)

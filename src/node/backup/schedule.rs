@@ -507,7 +507,8 @@ impl BackupAttempt {
             return Ok(None);
         }
 
-        // The check must read what the disk has, and only synced pages can be evicted.
+        // The check must read what the disk has, and only synced pages can be evicted. No test
+        // misses this sync: its disk returns what was written, and `publish` syncs again.
         written.and_then(|()| synced::sync_all(file)).map_err(failed)?;
         evict_from_page_cache(file);
         let checked = check_snapshot_file(

@@ -105,7 +105,8 @@ impl<W: Write, F: FnMut(&[u8]) -> io::Result<()>> Write for ObservedWriter<W, F>
 fn paced_writer(file: &File) -> impl Write {
     writer_with_step_hook(file, |_| {
         let begin = Instant::now();
-        // This sync only spreads the writes. `PartialFile::publish` makes the file durable.
+        // This sync only spreads the writes, so no test misses it. `PartialFile::publish` makes the
+        // file durable.
         synced::sync_data(file)?;
         // Other writers have the disk for half of the time.
         thread::sleep(begin.elapsed());

@@ -177,7 +177,8 @@ fn write_random_bytes(mut file: &File, bytes: u64) -> io::Result<()> {
         getrandom::fill(&mut chunk).map_err(|why| io::Error::other(why.to_string()))?;
         file.write_all(&chunk)?;
     }
-    // The sync allocates the blocks. A power cut may take the reserve: the next start writes it.
+    // The sync allocates the blocks, which the file systems of the tests reserve at the write. A
+    // power cut may take the reserve: the next start writes it.
     synced::sync_data(file)
 }
 

@@ -76,6 +76,7 @@ fn write_synced_directory<T>(
     let created = pinned::create_dir_all(directory);
     created.map_err(|why| disk("create", directory, &why))?;
     let written = write(directory)?;
+    // No test misses this sync, because opening the new store also syncs the directory.
     sync_directory(directory).map_err(|why| disk("write", directory, &why))?;
     Ok(written)
 }

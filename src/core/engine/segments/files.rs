@@ -99,6 +99,8 @@ impl SegmentedLog {
             return Ok(());
         }
 
+        // This sync only lets the new record mark all earlier ones as synced. The next one makes
+        // them durable too, so no power cut can show that it is missing.
         last.sync()?;
         last.marks.oldest = oldest;
         last.append(&Batch::default(), self.segment_bytes)?;

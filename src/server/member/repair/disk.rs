@@ -49,7 +49,8 @@ fn probe_write(directory: &Path) -> io::Result<()> {
     let mut file = tempfile::tempfile_in(&*inside).map_err(|why| inside.explain(why))?;
     file.write_all(&[0; 512])?;
 
-    // The sync reports a disk that fails. Nothing depends on the file.
+    // The sync reports a disk that fails. Nothing depends on the file, so no power cut can show
+    // that the sync is missing.
     synced::sync_data(&file)
 }
 
