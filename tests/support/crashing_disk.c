@@ -9,8 +9,8 @@
 // segment on: a for an allocation, z for a page of zeros, s for a sync, r for a rename. Of equal
 // steps in a row, the first two count.
 //
-// With CRASH_SOCKET, each sync and rename that counts is first reported to that abstract socket:
-// s or r, and a path in /proc that names the file. The call goes on once the test has hung up.
+// With CRASH_SOCKET, each sync, rename and unlink that counts is first reported to that socket:
+// s, r or u, and a path in /proc that names the file. The call goes on once the test has hung up.
 #define _GNU_SOURCE
 #include <errno.h>
 #include <fcntl.h>
@@ -73,20 +73,19 @@ static char segment_step(const struct seccomp_data *call) {
 
 static void send_and_wait(char kind, int file) {
     struct sockaddr_un address = {.sun_family = AF_UNIX};
-    strncpy(address.sun_path + 1, socket_name, sizeof address.sun_path - 2);
-    socklen_t length = offsetof(struct sockaddr_un, sun_path) + 1 + strlen(socket_name);
+    strncpy(address.sun_path, socket_name, sizeof address.sun_path - 1);
     int test = socket(AF_UNIX, SOCK_STREAM | SOCK_CLOEXEC, 0);
-    if (connect(test, (struct sockaddr *)&address, length)) abort();
+    if (connect(test, (struct sockaddr *)&address, sizeof address)) abort();
 
     dprintf(test, "%c/proc/%d/fd/%d\n", kind, getpid(), file);
     while (read(test, &kind, 1) < 0 && errno == EINTR) {}
     close(test);
 }
 
-static void report_rename(int directory, const char *path) {
+static void report_name(char kind, int directory, const char *path) {
     int file = openat(directory, path, O_PATH | O_NOFOLLOW | O_CLOEXEC);
     if (file < 0) return;
-    send_and_wait('r', file);
+    send_and_wait(kind, file);
     close(file);
 }
 
@@ -94,12 +93,14 @@ static void report(const struct seccomp_data *call) {
     switch (call->nr) {
     case SYS_fsync: case SYS_fdatasync: send_and_wait('s', call->args[0]); break;
 #ifdef SYS_rename
-    case SYS_rename: report_rename(AT_FDCWD, (const char *)call->args[0]); break;
+    case SYS_rename: report_name('r', AT_FDCWD, (const char *)call->args[0]); break;
+    case SYS_unlink: report_name('u', AT_FDCWD, (const char *)call->args[0]); break;
 #endif
 #ifdef SYS_renameat
     case SYS_renameat:
 #endif
-    case SYS_renameat2: report_rename(call->args[0], (const char *)call->args[1]); break;
+    case SYS_renameat2: report_name('r', call->args[0], (const char *)call->args[1]); break;
+    case SYS_unlinkat: report_name('u', call->args[0], (const char *)call->args[1]); break;
     }
 }
 

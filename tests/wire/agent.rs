@@ -46,6 +46,7 @@ mod signals;
 mod snapshots;
 mod space;
 mod status;
+mod sync_order;
 mod tolerance;
 mod unattended;
 

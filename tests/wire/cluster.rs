@@ -29,6 +29,7 @@ pub(crate) mod spreading;
 mod stale;
 mod stalls;
 mod stranded;
+mod sync_order;
 mod upgrading;
 
 use std::ops::{Deref, DerefMut};

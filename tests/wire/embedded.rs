@@ -9,6 +9,7 @@ use std::process::Command;
 use kat::embed::{self, Options};
 use kat::state::StateStore as _;
 
+use crate::support::power::VolatileDisk;
 use crate::support::process::Folder;
 use crate::support::wait::block_on;
 
@@ -21,6 +22,15 @@ fn the_example_finds_its_data_again() {
         let text = String::from_utf8(output.stdout).unwrap();
         assert_eq!(text, format!("start number {start}\n"), "{:?}", output.stderr);
     }
+}
+
+#[test]
+fn a_store_that_has_stopped_survives_a_power_cut() {
+    let folder = Folder::new();
+    let program = Path::new(env!("CARGO_BIN_EXE_kat-agent")).with_file_name("examples/embedded");
+    let disk = VolatileDisk::watching(&folder.path(""), &["lib"]);
+    assert!(disk.run(Command::new(program).arg(folder.path("lib/data"))));
+    disk.cut_power();
 }
 
 #[test]

@@ -10,6 +10,7 @@
 //! | members in a StatefulSet | `dropin/scaling.rs` |
 //! | pages over HTTP/1.1, WebSockets | `pages.rs`; the JSON gateway: `comparison/gateway.rs` |
 //! | power cuts under writes, a full ext4 | `power.rs` |
+//! | the order of syncs | `sync_order.rs` in `agent/`, `cluster/` or `migration/` |
 //! | power cuts in a procedure | `power_cuts.rs` in `agent/`, `cluster/` or `archiving/` |
 //! | a disk that is full of deleted data | `reclaiming.rs` |
 //! | the advice of `kat-agent status`, and the endpoints of commands | `advice.rs` |

@@ -33,6 +33,7 @@ mod releases;
 mod rolling;
 mod state;
 mod status;
+mod sync_order;
 mod traffic;
 mod votes;
 mod wal;

@@ -1,7 +1,9 @@
 //! Power cuts at the steps of a procedure, on a [`VolatileDisk`].
 
+mod order;
 mod synced;
 mod tree;
 mod volatile;
 
+pub(crate) use order::END;
 pub(crate) use volatile::{Cut, Loss, VolatileDisk, with_power_cuts};

@@ -9,10 +9,11 @@ use std::fs::File;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
+use super::order::{Order, Verb, matches};
 use super::tree::{Contents, Inode, Names, Tree};
 
 /// The beginnings of the names of files that a start writes again, and that need no sync.
-const DISPOSABLE_FILES: [&str; 3] = ["LOG", "LOCK", "backups.json"];
+const DISPOSABLE_FILES: [&str; 4] = ["LOG", "LOCK", "lock", "backups.json"];
 
 /// The directory of an unfinished checkpoint. RocksDB syncs it after its rename, and before kat
 /// gives it the name that counts.
@@ -25,6 +26,9 @@ pub(super) struct SyncedState {
     contents: BTreeMap<Inode, Contents>,
     /// The files that were not synced when they, or a directory above them, were renamed.
     pub(super) renamed_unsynced: BTreeSet<PathBuf>,
+    /// The files that were durable until they moved into a directory without a durable name.
+    pub(super) lost_by_move: BTreeSet<PathBuf>,
+    pub(super) orders: Vec<Order>,
 }
 
 impl SyncedState {
@@ -33,20 +37,77 @@ impl SyncedState {
         let names = tree.names();
         let files = names.values().filter(|inode| tree.metadata(**inode).is_file());
         let contents = files.map(|inode| (*inode, Contents::read(&tree.handle(*inode)))).collect();
-        SyncedState { tree, names, contents, renamed_unsynced: BTreeSet::new() }
+        SyncedState {
+            tree,
+            names,
+            contents,
+            renamed_unsynced: BTreeSet::new(),
+            lost_by_move: BTreeSet::new(),
+            orders: Vec::new(),
+        }
     }
 
     /// Records the sync of a file or a directory.
     pub(super) fn on_sync(&mut self, path: &Path) {
+        self.observe_orders(None, false);
+
         // The program may have been killed meanwhile.
         let Ok(file) = File::open(path) else { return };
         let inode = self.tree.hold(file);
         if self.tree.metadata(inode).is_dir() {
             let now = self.tree.names();
+            let before = self.durable_inodes();
             self.keep_names(inode, &now);
+            self.find_lost_by_move(&before, &now);
         } else {
             self.contents.insert(inode, Contents::read(&self.tree.handle(inode)));
         }
+    }
+
+    fn durable_inodes(&self) -> BTreeSet<Inode> {
+        self.tree.paths(&self.names).into_values().collect()
+    }
+
+    fn find_lost_by_move(&mut self, durable_before: &BTreeSet<Inode>, now: &Names) {
+        let durable = self.durable_inodes();
+        for (path, inode) in self.tree.paths(now) {
+            // A checkpoint links to tables, and the store may then delete its own names for them.
+            let is_table = path.extension().is_some_and(|it| it == "sst");
+            let is_lost = durable_before.contains(&inode) && !durable.contains(&inode);
+            if is_lost && !is_table && !is_disposable(&path) {
+                self.lost_by_move.insert(path);
+            }
+        }
+    }
+
+    /// Shows the unsynced changes to the orders, including the removal that is about to be made.
+    /// A change is seen at the latest when the sync that covers it begins.
+    pub(super) fn observe_orders(&mut self, removing: Option<&Path>, is_end: bool) {
+        if self.orders.is_empty() {
+            return;
+        }
+        let now = self.tree.names();
+        let mut now = self.tree.paths(&now);
+        if let Some(removed) = removing.and_then(|path| path.metadata().ok()) {
+            now.retain(|_, inode| *inode != removed.ino());
+        }
+        let durable = self.tree.paths(&self.names);
+
+        let mut orders = std::mem::take(&mut self.orders);
+        let find_unsynced = |verb, pattern: &str| {
+            let is_unsynced = |path: &&PathBuf| match verb {
+                Verb::Create | Verb::Remove => durable.get(*path) != now.get(*path),
+                Verb::Write => {
+                    durable.get(*path) != now.get(*path) || !self.has_contents(now[*path])
+                }
+            };
+            let paths = if verb == Verb::Remove { durable.keys() } else { now.keys() };
+            paths.filter(|path| matches(pattern, path)).find(is_unsynced).cloned()
+        };
+        for order in &mut orders {
+            order.observe(is_end, find_unsynced);
+        }
+        self.orders = orders;
     }
 
     /// Makes the names of a directory durable, with both ends of each rename that involves it.
@@ -73,6 +134,8 @@ impl SyncedState {
 
     /// Checks a file or a directory that is about to be renamed.
     pub(super) fn on_rename(&mut self, path: &Path) {
+        self.observe_orders(None, false);
+
         let Ok(metadata) = path.metadata() else { return };
         let now = self.tree.names();
         let paths = self.tree.paths(&now);

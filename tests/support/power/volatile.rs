@@ -1,14 +1,15 @@
 //! [`VolatileDisk`]: a disk that loses power at a step of a procedure, and with it what was not
 //! synced. It needs no root.
 //!
-//! A [`CrashingDisk`] kills the program, and reports its syncs and renames. `synced.rs` keeps what
-//! they cover, and puts that in the place of the files.
+//! A [`CrashingDisk`] kills the program, and reports its syncs, renames and removals. `synced.rs`
+//! keeps what the syncs cover, and puts that in the place of the files.
 
 use std::ffi::OsString;
+use std::fs::File;
 use std::hash::{DefaultHasher, Hash, Hasher as _};
 use std::io::{BufRead as _, BufReader};
-use std::os::linux::net::SocketAddrExt as _;
-use std::os::unix::net::{SocketAddr, UnixListener};
+use std::os::fd::AsRawFd as _;
+use std::os::unix::net::UnixListener;
 use std::os::unix::process::ExitStatusExt as _;
 use std::path::Path;
 use std::process::Command;
@@ -17,11 +18,12 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use rustix::process::Signal;
 
+use super::order::Order;
 use super::synced::SyncedState;
 use super::tree::Tree;
 use crate::seed::seed;
 use crate::support::disk::CrashingDisk;
-use crate::support::process::Process;
+use crate::support::process::{Folder, Process};
 use crate::support::server::Builder;
 use crate::support::slow::is_full;
 use crate::support::wait::until;
@@ -85,6 +87,8 @@ pub(crate) struct VolatileDisk {
     /// `None` before [`VolatileDisk::count`], and after the cut.
     state: Arc<Mutex<Option<SyncedState>>>,
     listener: UnixListener,
+    /// The folder of the socket, and the handle by which programs find it.
+    _socket_folder: (Folder, File),
 }
 
 impl VolatileDisk {
@@ -94,16 +98,33 @@ impl VolatileDisk {
         let disk = CrashingDisk::new();
         let mut variables = disk.variables(cut.step).to_vec();
 
-        // The library's path is unique, and may be too long for the name of a socket.
-        let name = format!("kat-test-disk-{:x}", hash(&variables));
-        let address = SocketAddr::from_abstract_name(&name).unwrap();
-        let listener = UnixListener::bind_addr(&address).unwrap();
-        variables.push(("CRASH_SOCKET", name));
+        // The folder's own path may be too long for the address of a socket.
+        let folder = Folder::new();
+        let handle = File::open(folder.path("")).unwrap();
+        let socket = format!("/proc/{}/fd/{}/socket", std::process::id(), handle.as_raw_fd());
+        let listener = UnixListener::bind(&socket).unwrap();
+        variables.push(("CRASH_SOCKET", socket));
 
         let state = Arc::new(Mutex::new(None));
         let served = (listener.try_clone().unwrap(), state.clone());
         std::thread::spawn(move || serve(&served.0, &served.1));
-        VolatileDisk { cut, disk, variables, state, listener }
+        VolatileDisk { cut, disk, variables, state, listener, _socket_folder: (folder, handle) }
+    }
+
+    /// Returns a disk that [counts](VolatileDisk::count) already, and lets the procedure finish.
+    pub(crate) fn watching(directory: &Path, entries: &[&str]) -> VolatileDisk {
+        let disk = VolatileDisk::new(Cut::AFTERWARDS);
+        disk.count(directory, entries);
+        disk
+    }
+
+    /// Returns `env` with the program and the arguments of a command, for a caller that starts it
+    /// through further programs. Only the last program of a process can be on this disk.
+    pub(crate) fn wrap(&self, plain: &Command) -> Command {
+        let mut command = Command::new("env");
+        command.args(self.variables.iter().map(|(name, value)| format!("{name}={value}")));
+        command.arg(plain.get_program()).args(plain.get_args());
+        command
     }
 
     /// Puts the program of a command on this disk.
@@ -127,6 +148,12 @@ impl VolatileDisk {
         *state = Some(SyncedState::new(tree));
     }
 
+    /// Makes [`VolatileDisk::cut_power`] fail unless each of these changes is durable before the
+    /// next one begins. `order.rs` describes the changes.
+    pub(crate) fn expect_order(&self, changes: &[&str]) {
+        self.state.lock().as_mut().expect("the disk counts").orders.push(Order::new(changes));
+    }
+
     /// Returns the steps so far; see [`CrashingDisk::steps`].
     pub(crate) fn steps(&self) -> String {
         self.disk.steps()
@@ -140,10 +167,14 @@ impl VolatileDisk {
             return false;
         }
         assert!(output.status.success(), "{:?}: {output:?}", self.cut);
+        self.assert_synced();
+        true
+    }
 
+    /// Fails if a power cut could lose or change a file.
+    pub(crate) fn assert_synced(&self) {
         let unsynced = self.state.lock().as_mut().expect("the disk counts").unsynced();
         assert!(unsynced.is_empty(), "reported as done before a sync: {unsynced:#?}");
-        true
     }
 
     /// Waits until a program on this disk has logged a text or is killed, and returns whether it
@@ -157,11 +188,18 @@ impl VolatileDisk {
     }
 
     /// Loses what was not synced, and returns the number of steps so far. All programs on the disk
-    /// must have ended. Fails if one has renamed a file before its sync.
+    /// must have ended. Fails if one has made a change before a sync that the change depends on.
     pub(crate) fn cut_power(self) -> usize {
-        let state = self.state.lock().take().expect("the disk counts");
+        let mut state = self.state.lock().take().expect("the disk counts");
         let renamed = &state.renamed_unsynced;
         assert!(renamed.is_empty(), "renamed before a sync: {renamed:#?}");
+        let lost = &state.lost_by_move;
+        assert!(lost.is_empty(), "moved into a directory whose name is not synced: {lost:#?}");
+
+        let is_whole = self.cut == Cut::AFTERWARDS;
+        state.observe_orders(None, is_whole);
+        let failures = Vec::from_iter(state.orders.iter().filter_map(|it| it.failure(is_whole)));
+        assert!(failures.is_empty(), "changes are out of order: {failures:#?}");
 
         let mut choice = hash(&(seed(1), self.cut));
         match self.cut.loss {
@@ -194,6 +232,7 @@ fn serve(listener: &UnixListener, state: &Mutex<Option<SyncedState>>) {
         match report.trim_end().split_at_checked(1) {
             Some(("s", path)) => state.on_sync(Path::new(path)),
             Some(("r", path)) => state.on_rename(Path::new(path)),
+            Some(("u", path)) => state.observe_orders(Some(Path::new(path)), false),
             // The program was killed before it had written.
             _ => {}
         }

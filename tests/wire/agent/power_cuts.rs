@@ -13,9 +13,9 @@ use crate::support::power::{Cut, VolatileDisk, with_power_cuts};
 
 const LEADS: &str = "Became leader: node-a";
 /// The directories of a host's first node: its data, and its backups.
-const FIRST_NODE: [&str; 2] = ["kat-agent", "kat"];
+pub(super) const FIRST_NODE: [&str; 2] = ["kat-agent", "kat"];
 
-fn words(line: &str) -> Vec<&str> {
+pub(super) fn words(line: &str) -> Vec<&str> {
     line.split(' ').collect()
 }
 
@@ -27,13 +27,13 @@ fn put(endpoint: &str, key: &str, text: &str) {
     must(&etcdctl(endpoint, &["--command-timeout=30s", "put", key, text]));
 }
 
-fn start(host: &Host) -> Process {
+pub(super) fn start(host: &Host) -> Process {
     let mut agent = host.start("run.log", &["run"]);
     agent.wait_for(LEADS);
     agent
 }
 
-fn start_on(disk: &VolatileDisk, host: &Host, arguments: &[&str]) -> Process {
+pub(super) fn start_on(disk: &VolatileDisk, host: &Host, arguments: &[&str]) -> Process {
     host.start_command("volatile.log", disk.attach(&mut host.command(arguments)))
 }
 
@@ -140,7 +140,7 @@ fn a_join_survives_a_power_cut() {
     });
 }
 
-const RESTORE: &str = "snapshot restore home.db --confirm home --node-name node-a";
+pub(super) const RESTORE: &str = "snapshot restore home.db --confirm home --node-name node-a";
 
 #[test]
 fn a_restore_over_a_node_survives_a_power_cut() {

@@ -56,7 +56,7 @@ pub(super) fn save(folder: &Folder, member: &Server, name: &str) {
 }
 
 /// Restores the first member, and returns the line for the others.
-fn begin_restore(folder: &Folder, cluster: &Cluster) -> String {
+pub(super) fn begin_restore(folder: &Folder, cluster: &Cluster) -> String {
     let done = output(folder, "snapshot restore saved --confirm m0 --json", Some(&cluster[0]));
     let result: Value = serde_json::from_slice(&done.stdout).unwrap_or_else(|_| panic!("{done:?}"));
     result["command"].as_str().unwrap().replace("kat-agent ", "").replace(" -- ITS_FLAGS", "")

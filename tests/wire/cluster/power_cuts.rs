@@ -98,6 +98,7 @@ fn a_recovery_and_its_revision_flag_survive_a_power_cut() {
         let flagged = format!("recover --confirm m0 --bump-revision {BUMP}");
         let disk = VolatileDisk::new(cut);
         disk.count(&member.path(""), &["data"]);
+        disk.expect_order(&["write member/recovering", "create log/MANIFEST-*"]);
         let is_done = disk.run(&mut command(&folder, &flagged, Some(member)));
         let steps = disk.cut_power();
 
@@ -131,6 +132,7 @@ fn a_repair_survives_a_power_cut() {
 
         let disk = VolatileDisk::new(cut);
         disk.count(&cluster[0].path(""), &["m0"]);
+        disk.expect_order(&["create damaged-*/state*", "create member/*.new"]);
         let mut repairing = disk.member(cluster[0].setup()).spawn();
         let is_done = disk.outlasts(&mut repairing, REPAIRED);
         drop(repairing);

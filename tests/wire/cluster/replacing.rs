@@ -13,6 +13,7 @@ use rustix::process::Signal;
 use super::{Cluster, READY, found_on, refusal};
 use crate::support::disk::{await_segments, noise};
 use crate::support::harm::{Harm, MARK, flip_marked};
+use crate::support::power::VolatileDisk;
 use crate::support::process::Folder;
 use crate::support::server::{Builder, PEER, Program, Server, connect, value};
 use crate::support::slow::is_slow;
@@ -581,4 +582,31 @@ fn a_first_member_that_was_restored_from_a_snapshot_is_not_stopped() {
     cluster[0].wait_for("refused a request on the peer port");
     put(&cluster[0].endpoint(), "restored");
     assert!(!cluster[0].log().contains("old_cluster"));
+}
+
+#[test]
+fn the_store_of_a_new_cluster_is_set_aside_durably() {
+    let mut cluster = grown(&REPLACE);
+    cluster[0].kill();
+    let disk = VolatileDisk::watching(&cluster[0].path(""), &["data"]);
+    disk.expect_order(&["create member/new-cluster-*Z", "create member/new"]);
+    // Each later start of the member is on this disk too.
+    cluster[0] = disk.member(cluster[0].setup()).spawn();
+    begin_unnoticed(&mut cluster);
+    cluster[0].wait_for("new_cluster_kept");
+    until("the new member exists", || cluster[0].path("data/member/log").exists().then_some(()));
+    cluster[0].kill();
+    disk.cut_power();
+}
+
+#[test]
+fn a_member_without_a_data_directory_records_its_replacement_durably() {
+    let mut cluster = super::scrubbing::start_with("replace", &[]);
+    cluster[2].kill();
+    fs::remove_dir_all(data(&cluster[2])).unwrap();
+
+    let disk = VolatileDisk::watching(&cluster[2].path(""), &["data"]);
+    disk.expect_order(&["create data", "create data/member", "create member/repairs.*"]);
+    disk.member(cluster[2].setup()).spawn().wait_for("member_admitted");
+    disk.cut_power();
 }

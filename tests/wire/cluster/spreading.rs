@@ -8,6 +8,7 @@ use etcd_client::GetOptions;
 use super::Cluster;
 use super::replacing::{self, copy, data, endpoints, set_role};
 use super::scrubbing::{command, flip, forge_key, passes, put, scrub, start_with, table, trust};
+use crate::support::power::VolatileDisk;
 use crate::support::process::Folder;
 use crate::support::server::{Server, connect};
 use crate::support::wait::{block_on, until};
@@ -133,8 +134,16 @@ fn a_store_that_cannot_be_compared_with_its_snapshot_is_kept() {
     let mut cluster = rolled_back(&SHORT_LOG);
     cut_logs(&mut cluster[..2]);
     block_on(async { connect(&cluster[0].endpoint()).await.compact(45, None).await.unwrap() });
-    cluster[2].start_again();
+    let disk = VolatileDisk::watching(&cluster[2].path(""), &["data"]);
+    disk.expect_order(&["create member/superseded/member/state", "remove member/state"]);
+    cluster[2] = disk.member(cluster[2].setup()).start();
     assert_eq!(stored(&cluster[2], "key29"), None);
+    until("the old store is deleted", || {
+        (!cluster[2].path("data/member/state").exists()).then_some(())
+    });
+    cluster[2].kill();
+    disk.cut_power();
+
     let (folder, kept) = (Folder::new(), cluster[2].path("data/member/superseded"));
     let mut save = folder.command(env!("CARGO_BIN_EXE_kat-agent"));
     let output = save.args(["snapshot", "save", "file", "--data-dir"]).arg(kept).output().unwrap();

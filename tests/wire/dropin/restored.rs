@@ -6,6 +6,7 @@ use std::process::Command;
 use etcd_client::{GetOptions, PutOptions};
 
 use super::{Program, Server, block_on, connect, kat, peer, value};
+use crate::support::power::VolatileDisk;
 use crate::support::wait::until;
 
 /// Runs a stock program, which must succeed.
@@ -156,4 +157,15 @@ fn a_member_with_a_peer_says_how_to_finish_or_undo_a_copied_restore() {
         shell(&server, fix.lines().filter(|it| it.starts_with("mkdir")).nth(command).unwrap());
         assert_eq!(value_after_start(&mut server), expected);
     }
+}
+
+#[test]
+fn the_old_store_is_set_aside_durably_before_a_copied_restore_is_taken_over() {
+    let mut server = kat(&[]).start();
+    copy_restore_over(&mut server);
+
+    let disk = VolatileDisk::watching(&server.path(""), &["data"]);
+    disk.expect_order(&["create member/replaced-*", "create member/import"]);
+    disk.member(server.setup()).start().kill();
+    disk.cut_power();
 }

@@ -3,11 +3,14 @@
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::path::PathBuf;
+use std::process::Command;
 
 use serde_json::json;
 
 use super::keys;
 use crate::dropin::pods::Pods;
+use crate::support::power::{END, VolatileDisk};
+use crate::support::server::{Program, Server};
 use crate::support::wait::until;
 
 /// Stands in for `kubectl exec` on a slow link: the last byte is lost if the command exits before
@@ -243,4 +246,57 @@ fn the_quota_follows_the_volume_and_spares_a_store_that_has_outgrown_it() {
     await_quota(&pods, 50);
     pods.mount_volume(0, "320m", false);
     await_quota(&pods, 100);
+}
+
+/// Starts a pod on a disk that holds its volume, and `saved.db.restored`.
+fn start_on_disk(pods: &mut Pods, pod: usize, order: &[&str]) -> VolatileDisk {
+    let entries = [&*format!("data-{pod}"), "saved.db.restored"];
+    let disk = VolatileDisk::watching(&pods.folder.path(""), &entries);
+    disk.expect_order(order);
+    pods.run(pod, &disk.wrap(&Server::builder(Program::Kat).no_defaults().command()));
+    disk
+}
+
+#[test]
+fn the_record_that_a_snapshot_was_restored_is_synced() {
+    let Some(mut pods) = with_a_snapshot() else { return };
+    let saved = pods.folder.path("saved.db");
+    let restore = |pods: &mut Pods, order: &[&str]| {
+        let disk = start_on_disk(pods, 0, order);
+        pods.await_size(1);
+        pods.kill(0);
+        disk.cut_power();
+    };
+
+    pods.lose_volume(0);
+    pods.variables = vec![("KAT_RESTORE", saved.display().to_string())];
+    restore(&mut pods, &["create data-0/member", "write saved.db.restored", END]);
+
+    pods.lose_volume(0);
+    pods.variables = vec![("KAT_RESTORE", "-".to_owned())];
+    let disk = VolatileDisk::watching(&pods.folder.path(""), &["data-0"]);
+    let upload =
+        disk.wrap(Command::new(env!("CARGO_BIN_EXE_kat-agent")).args(["snapshot", "restore", "-"]));
+    let mut command = pods.command_in(0, upload.get_program().into());
+    command.args(upload.get_args()).stdin(File::open(saved).unwrap());
+    assert!(command.status().unwrap().success());
+    disk.assert_synced();
+    disk.cut_power();
+    restore(&mut pods, &["create data-0/member", "remove data-0/uploaded.db", END]);
+}
+
+#[test]
+fn a_removed_member_is_set_aside_durably() {
+    let Some(mut pods) = Pods::new() else { return };
+    for size in [2, 1] {
+        pods.scale(size);
+        pods.await_size(size);
+    }
+
+    pods.declare(2);
+    let disk =
+        start_on_disk(&mut pods, 1, &["create member.removed/member", "create data-1/member*"]);
+    pods.await_size(2);
+    pods.kill(1);
+    disk.cut_power();
 }

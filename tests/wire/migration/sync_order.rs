@@ -1,0 +1,105 @@
+//! The order of the syncs in a takeover, in `migrate back`, and in the completion of either.
+
+use std::fs;
+use std::process::Command;
+
+use super::commands::Migrate;
+use super::members::{serve, start_alone};
+use crate::support::power::{END, VolatileDisk};
+use crate::support::server::{Builder, Program};
+
+/// The first change of a member that opens.
+const OPENING: &str = "create member/log/MANIFEST-*";
+
+fn killed_etcd(flags: &[&str]) -> Builder {
+    start_alone(Program::Etcd, flags).setup().clone()
+}
+
+fn disk_of(member: &Builder, orders: &[&[&str]]) -> VolatileDisk {
+    let disk = VolatileDisk::watching(&member.path(""), &["data", "wal"]);
+    for order in orders {
+        disk.expect_order(order);
+    }
+    disk
+}
+
+/// Starts kat, and checks the orders of its changes.
+fn check_start(member: &Builder, orders: &[&[&str]]) {
+    let disk = disk_of(member, orders);
+    serve(&disk.member(member), Program::Kat).terminate();
+    disk.cut_power();
+}
+
+fn check_way_back(member: &Builder, orders: &[&[&str]]) {
+    let disk = disk_of(member, orders);
+    assert!(disk.run(&mut Migrate::back(member).command));
+    disk.cut_power();
+}
+
+/// Runs a script in `member/`, to make the state that a crash leaves.
+fn prepare(member: &Builder, script: &str) {
+    let mut shell = Command::new("sh");
+    shell.args(["-ec", script]).current_dir(member.path("data/member"));
+    assert!(shell.status().unwrap().success(), "{script}");
+}
+
+#[test]
+fn each_step_of_a_takeover_and_of_the_way_back_is_synced_before_the_next() {
+    let member = killed_etcd(&[]);
+    // An earlier takeover was interrupted between the moves of its store and of its log.
+    prepare(&member, "mkdir -p state import/log");
+    check_start(
+        &member,
+        &[
+            &["remove member/state", "remove import/log"],
+            &["create member/state", "create member/log", "create member/snap"],
+            &["create member/snap", "create member/wal.imported", "remove member/import", OPENING],
+        ],
+    );
+
+    // Bitnami's image has this file.
+    fs::write(member.path("data/member_id"), "0").unwrap();
+    check_way_back(
+        &member,
+        &[
+            &[
+                "write member/back",
+                "create member/snap.back",
+                "write snap.back/db",
+                "create member/wal",
+            ],
+            &["create member/wal", "write wal/*.wal", "create member/snap"],
+            &["create member/snap", "remove member/log", "remove member/back", END],
+        ],
+    );
+}
+
+#[test]
+fn the_changes_of_a_wal_dir_are_synced_before_their_marker_is_removed() {
+    let member = killed_etcd(&["--wal-dir=wal"]);
+    check_start(
+        &member,
+        &[
+            &["write member/wal-dir", "create member/snap.new"],
+            &["create wal/*.wal.imported", "remove member/import"],
+        ],
+    );
+
+    prepare(&member, "cd ../../wal; touch 0000000000000000-0000000000000000.wal");
+    fs::write(member.path("data/member/back"), member.path("wal").to_str().unwrap()).unwrap();
+    check_start(&member, &[&["remove wal/*.wal", "remove member/back"]]);
+}
+
+#[test]
+fn the_completion_of_a_takeover_is_synced() {
+    let member = killed_etcd(&[]);
+    serve(&member, Program::Kat).terminate();
+
+    // Without an atomic exchange, the takeover was interrupted while it moved the files of `snap`.
+    prepare(&member, "rm -r snap; mkdir import snap; touch snap/rest; mv wal.imported wal");
+    check_start(&member, &[&["remove member/snap", "create member/wal.imported"]]);
+
+    // Release 0.2.0 renamed a link to the WAL's directory.
+    prepare(&member, "mv wal.imported ../../wal; ln -s ../../wal wal.imported");
+    check_start(&member, &[&["create member/wal", OPENING]]);
+}
