@@ -76,6 +76,8 @@ impl CallAttempts<'_> {
         let interval = self.hedge_delay();
         let is_write = matches!(self.kind, RetryPolicy::Write(_));
         let mut attempts = FuturesUnordered::new();
+
+        // `running` counts each endpoint's attempts, and `handles` can cancel them.
         let mut running = vec![0; total];
         let mut started = 0;
         let mut next = first;
@@ -84,6 +86,7 @@ impl CallAttempts<'_> {
         let mut failure = None::<Error>;
         let mut handles = Vec::new();
 
+        // A keep-alive may have two attempts at one endpoint, and ignores the usual latency.
         let (running_max, usual) = match self.kind {
             RetryPolicy::KeepAlive => (2, Duration::ZERO),
             _ => (1, (samples[first].latency * 5 / 4).min(self.request_timeout / 2)),
@@ -138,7 +141,10 @@ impl CallAttempts<'_> {
                     false
                 }
                 Ok(Some((at, Some(result)))) => return (result, at),
+                // No attempt is left, so the call fails with the most informative error.
                 Ok(None) => return (Err(failure.expect("an attempt ran")), (first + 1) % total),
+                // No attempt has ended by `due`. Another one begins, unless a response is arriving
+                // fast enough.
                 Err(_late) => {
                     due = Instant::now() + interval;
                     !self.is_response_on_time(&running, &mut samples, interval)
@@ -233,12 +239,16 @@ impl CallAttempts<'_> {
         }
     }
 
+    /// Makes one call to an endpoint within the deadline. If the server refuses a write without
+    /// applying it, decides whether another attempt may send that write.
     async fn send_to_endpoint(
         &self,
         route: &Arc<EndpointConnections>,
         call: &AnyCall<'_>,
     ) -> Result<AnyResponse> {
         let sending = timeout_at(self.deadline, call(route.clients()));
+
+        // `has_written` says whether this attempt has sent a write, which may then be applied.
         let (result, has_written) = match self.kind {
             RetryPolicy::Write(write) => write.run_attempt(sending).await,
             _ => (sending.await, false),

@@ -91,6 +91,8 @@ impl Election {
             let place = self.new_candidate(lease.id)?;
             let won =
                 lost.run_until_cancelled(Box::pin(place.join_and_await_election(leader_id))).await;
+
+            // The outer `None` means a lost lease, and the inner one a deleted key.
             if let Some(won) = won
                 && !lost.is_cancelled()
                 && let Some((leader, read_at)) = won?
@@ -119,6 +121,7 @@ impl Election {
                 done => return done,
             };
 
+            // Only an unbroken series of TLS mismatches counts towards the timeout.
             if !connection.has_tls_mismatch(&error) {
                 refused_since = Instant::now();
             } else if CERTIFICATE_REFUSAL_TIMEOUT < refused_since.elapsed() {
@@ -147,6 +150,8 @@ impl Election {
 
         let lease = Lease::grant(&connection, ttl_seconds, connection.shutdown_token()).await?;
         let place = self.new_candidate(lease.id)?;
+
+        // The candidate's key gets an empty value. Revision 0 then reads the newest queue.
         place.join_queue("").await?;
 
         let queue =
@@ -253,6 +258,7 @@ impl Candidate {
         let mut backoff = Backoff::new();
         loop {
             match self.await_key_change(&self.key, read_at).await {
+                // The key has left the queue. After `false`, it may only have changed.
                 Ok(true) => break,
                 Ok(false) => {}
                 Err(error) => {

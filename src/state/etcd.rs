@@ -147,11 +147,13 @@ impl EtcdStore {
     ) -> Result<Option<KV>> {
         let mut current = self.get(key).await?;
         while let Some(value) = change(current.as_ref()) {
+            // Version 0 requires that the key does not exist.
             let expected_version = current.map_or(Revision(0), |kv| kv.version);
             let unchanged = Compare { key: key.into(), expected_version };
             let put = [Op::put(key, value)];
             let mut result = self.do_transaction(&[unchanged], &put, &[Op::get(key)]).await?;
 
+            // The put gives its key and value back, which saves a copy for the result.
             let [Op { key, value, .. }] = put;
             current = match result.results.pop() {
                 _ if result.committed => {

@@ -139,6 +139,8 @@ impl LeaseRenewer {
         }
     }
 
+    /// Sends the lease's keep-alive on the first stream of an endpoint that takes it, or on a new
+    /// stream. Returns the receiver of the response.
     fn send_to_endpoint(
         &self,
         at: &KeepAliveStreams,
@@ -155,6 +157,8 @@ impl LeaseRenewer {
         });
         let silent_since =
             of_endpoint.filter_map(|stream| stream.check_unanswered(self.lease, self.ttl)).max();
+
+        // `None` is less than any time, so all streams count if no keep-alive is unanswered.
         let is_responsive =
             |stream: &Arc<KeepAliveStream>| silent_since < Some(stream.connection.dialled);
 
@@ -208,6 +212,7 @@ impl LeaseRenewer {
 }
 
 impl KeepAliveStream {
+    /// Opens a keep-alive stream on `connection`, and spawns the task that receives its responses.
     fn open(
         connection: Arc<LeaseConnection>,
         is_spare: bool,
@@ -217,6 +222,8 @@ impl KeepAliveStream {
         let (requests, responses) =
             duplex::open_keep_alive_stream(connection.channel.clone(), token);
         let unused = CancellationToken::new();
+
+        // The end of the scope waits until the task drops this.
         let entered = scope.register_task();
         let stream = Arc::new(KeepAliveStream {
             connection,
@@ -289,6 +296,9 @@ async fn dispatch_responses(
         };
 
         let ttl = Duration::from_secs(ttl.try_into().unwrap_or(0));
+
+        // On an open stream, etcd's gRPC proxy answers too late for a short lease. Dropping the
+        // sender closes the client's side of the stream.
         if ttl <= SHORT_LEASE_TTL_MAX && LATE_RESPONSE_THRESHOLD < renewal.sent.elapsed() {
             *stream.requests.lock() = None;
         }

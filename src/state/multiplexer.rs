@@ -171,6 +171,8 @@ impl WatchMultiplexer {
         }
     }
 
+    /// Queues the request for a watcher on the newest stream, or on a new one. Returns the watcher,
+    /// which is not confirmed yet.
     fn send_create_request(
         &self,
         request: &WatchCreateRequest,
@@ -181,6 +183,8 @@ impl WatchMultiplexer {
         // Each watcher holds one sender, and `open` is one more.
         let live = open.as_ref().map_or(0, |stream| stream.strong_count() - 1);
         let cancelled = state.created.saturating_sub(live);
+
+        // etcd keeps the unsent events of a cancelled watcher until its stream ends.
         let is_retired =
             self.group == WatchGroup::Resumed && EXCESS_CANCELLED_WATCHERS_MAX + live < cancelled;
         let commands = match open.filter(|stream| !stream.is_closed() && !is_retired) {
@@ -198,6 +202,8 @@ impl WatchMultiplexer {
         Watcher { id, commands, responses }
     }
 
+    /// Opens a stream for new watchers, on a new connection if the current one is full. Returns the
+    /// sender of the stream's commands.
     fn open_stream(
         &self,
         state: &mut MultiplexerState,
@@ -274,6 +280,8 @@ struct WatchStreamTask {
 }
 
 impl WatchStreamTask {
+    /// Runs the stream until its last watcher is dropped, or until it fails. Each watcher gets the
+    /// failure.
     async fn run(
         mut self,
         mut commands: UnboundedReceiver<WatchStreamCommand>,
@@ -304,12 +312,15 @@ impl WatchStreamTask {
         }
     }
 
+    /// Handles a watcher's command: queues a creation, or sends a cancellation or a progress
+    /// request.
     fn on_command(&mut self, command: WatchStreamCommand) {
         match command {
             WatchStreamCommand::Create(request, recipient) => {
                 self.unsent.push_back((request, recipient));
             }
             WatchStreamCommand::Cancel(id) => {
+                // `id` is the client's ID of the watcher, and `watch_id` the server's.
                 let Some(watch_id) = self.server_ids.remove(&id) else { return };
                 self.watchers.remove(&watch_id);
                 self.awaiting_progress.remove(&watch_id);
@@ -351,6 +362,8 @@ impl WatchStreamTask {
         Ok(())
     }
 
+    /// Passes a confirmation or a refusal to the oldest unconfirmed watcher. Fails if the response
+    /// may be another watcher's.
     fn on_created(&mut self, response: WatchResponse) -> Result<(), Status> {
         let Some((id, recipient)) = self.unconfirmed.pop_front() else { return Ok(()) };
         if !response.canceled {
@@ -358,6 +371,8 @@ impl WatchStreamTask {
             // to another pending watcher.
             if response.watch_id != id {
                 self.ignores_ids.store(true, Ordering::Relaxed);
+
+                // The order matters only if two watchers have been unconfirmed at once.
                 if self.has_pipelined {
                     return Err(Status::unavailable(STREAM_REPLACED_MESSAGE));
                 }

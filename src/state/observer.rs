@@ -95,6 +95,7 @@ async fn forward_leader_changes(
             leaders.send(Ok(leader)).await.ok();
         }
 
+        // The watch has failed or was dropped above, so the queue is read and watched anew.
         let Some(watch) = &mut source else {
             Backoff::new().wait().await;
             let reopen = || read_and_watch_queue(connection, &queue.prefix, queue.revision);
@@ -108,6 +109,8 @@ async fn forward_leader_changes(
         match watch.next_response().await {
             Ok(response) => {
                 let keys = Vec::from_iter(response.events.into_iter().filter_map(|event| event.kv));
+
+                // A revision's changes are atomic, so the leader is read only after all of them.
                 for revision in keys.chunk_by(|a, b| a.mod_revision == b.mod_revision) {
                     for kv in revision {
                         queue.revision = queue.revision.max(Revision(kv.mod_revision));

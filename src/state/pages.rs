@@ -61,6 +61,8 @@ impl Pages {
         let doing = format!("list {:?}", self.prefix);
         let end = &prefix_range_end(&self.prefix)[..];
         let connection = self.connection.clone()?;
+
+        // `at` is 0 for the first page, which reads the newest revision.
         let at = self.revision.0;
 
         let page = loop {
@@ -76,6 +78,7 @@ impl Pages {
             let gone = Error::Compacted { compact_revision: Revision(at + 1) };
             match connection.send_read(&doing, call).await {
                 Err(Error::Compacted { .. }) => return Err(gone),
+                // The cluster's revision has fallen below the list's, so the list must begin anew.
                 Err(Error::Misuse { what }) if what.ends_with("future revision") => {
                     return Err(gone);
                 }
@@ -92,6 +95,8 @@ impl Pages {
             self.revision = header_revision(page.header());
         }
         let items = page.kvs().iter().filter_map(self.each).collect::<Result<_>>()?;
+
+        // The appended zero gives the smallest key after the last one.
         self.from = match page.kvs().last() {
             Some(last) if page.more() => Some([last.key(), &[0]].concat()),
             _ => None,

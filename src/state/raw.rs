@@ -49,6 +49,7 @@ async fn send_at_most_once(
     };
 
     connection.send_write_without_timeout(head.uri.path(), call).await.map_err(|error| {
+        // `last` may be from an earlier attempt than the one whose error ended the call.
         let is_its_cause = |status: &Status| {
             matches!(error, Error::Compacted { .. }) || error.to_string().contains(status.message())
         };

@@ -54,6 +54,7 @@ pub(crate) struct EndpointClients {
 }
 
 impl EndpointConnections {
+    /// Creates the clients of one endpoint. Each connection is made on first use.
     pub(crate) fn new(
         index: usize,
         name: String,
@@ -65,6 +66,7 @@ impl EndpointConnections {
         let guarded = with_token_and_write_guard(calls.clone(), login.clone());
         let metered = client_from_service(with_traffic_metering(guarded, &traffic, reconnect));
 
+        // Grants share this connection with the primary keep-alive stream.
         let leases = dial.monitored();
         let guarded_leases =
             with_token_and_write_guard(boxed_service(leases.clone()), login.clone());

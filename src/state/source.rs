@@ -102,6 +102,8 @@ impl RawWatch {
         }
     }
 
+    /// Opens a watch at revision `start`, and waits up to `timeout` for its confirmation. If other
+    /// watchers' events delay that beyond `late_after`, a new connection is tried too.
     async fn open_with_timeout(
         connection: &Connection,
         target: &WatchTarget,
@@ -134,6 +136,8 @@ impl RawWatch {
         // etcd's gRPC proxy confirms a second watcher of a range by itself, without a cluster ID,
         // and with the start revision, which may be in the future.
         let created = Revision(header.revision);
+
+        // `reached` is a revision that the cluster has certainly reached, or 0 if none is known.
         let reached = if header.cluster_id == 0 { Revision(0) } else { created };
         Ok(RawWatch { created, reached, watcher, connection: connection.clone(), endpoint, doing })
     }
@@ -157,6 +161,7 @@ impl RawWatch {
                     detail: error.to_string(),
                 };
             }
+            // A stream that the client has replaced itself shows no failure of the endpoint.
             if !is_replaced {
                 self.connection.fail_over_from(self.endpoint);
             }

@@ -185,6 +185,8 @@ impl SharedView {
         Ok(source)
     }
 
+    /// Keeps the view current, with a new watch and a new list after each outage or compaction.
+    /// Returns only with an error that a retry cannot fix.
     async fn keep_synchronized(
         &self,
         to: &Connection,
@@ -201,6 +203,7 @@ impl SharedView {
             match ended {
                 error @ (Error::Unavailable { .. } | Error::Compacted { .. }) => {
                     self.update_and_notify(|state| {
+                        // Only consecutive refusals of the client certificate make the view fail.
                         state.refusals =
                             if error.is_certificate_refused() { state.refusals + 1 } else { 0 };
                         state.outage = Some(error);
@@ -233,6 +236,7 @@ impl SharedView {
                     });
                 }
                 () = self.wants_progress.notified() => {
+                    // The time counts from the first request that has had no response.
                     if timeout < requested_at.get_or_insert_with(Instant::now).elapsed() {
                         return Err(Error::timed_out("request the progress of a view", false));
                     }

@@ -75,7 +75,12 @@ pub(crate) async fn open_resumable_watch(
 ) -> Result<WatchStream> {
     let target = target.with_previous_values();
     let source = RawWatch::open(connection, &target, start).await?;
+
+    // `created` is the member's revision when it confirmed the watch. `reached` is a revision that
+    // the cluster has certainly reached, by which a resumed watch detects a restore.
     let RawWatch { created, reached, .. } = source;
+
+    // A start of 0 asks for the events after the watch's creation.
     let next = if start.0 == 0 { Revision(created.0 + 1) } else { start };
 
     let backlog = Arc::new(connection.new_watch_backlog());
@@ -109,10 +114,14 @@ impl Drop for WatchTask {
 }
 
 impl WatchTask {
+    /// Fills the reader's queue, and resumes the watch after each pause or outage. Returns only
+    /// with an error that a retry cannot fix.
     async fn run(&mut self, mut source: RawWatch) -> Result<Infallible> {
         let mut backoff = Backoff::new();
         loop {
             match self.fill_backlog(source, &mut backoff).await {
+                // The queue is full, and the watch is dropped. It resumes on a stream for paused
+                // watches.
                 Ok(()) => {
                     self.target.group = WatchGroup::Resumed;
                     self.backlog.wait_until_drained().await;

@@ -56,6 +56,8 @@ pub fn admit(set: &StatefulSet, pod: usize, cluster: &Cluster<'_>) -> Option<Ste
     }
 
     let urls = set.urls(pod);
+
+    // The time and the number of removals give a returning pod another ID than it had before.
     let salt = format!("{:?} {}", cluster.now, cluster.removed.len());
     let member = Member {
         id: MemberId::derived(&urls, &salt).0,
@@ -64,6 +66,8 @@ pub fn admit(set: &StatefulSet, pod: usize, cluster: &Cluster<'_>) -> Option<Ste
         client_ur_ls: Vec::new(),
         is_learner: true,
     };
+
+    // The operator's limit on learners does not apply to a joining pod.
     let add = MemberAdd { member: Some(member), learners_max: u32::MAX, replaces: 0 };
     Some(Step::Change(Request::MemberAdd(add)))
 }
@@ -115,6 +119,9 @@ impl View<'_> {
         let is_leader_surplus = self
             .voters()
             .any(|voter| voter.id == self.leader.0 && self.is_beyond_replica_count(voter));
+
+        // A leader above the replica count hands over first, and the next leader removes the
+        // voters.
         if is_leader_surplus {
             let heir = self
                 .voters()
@@ -135,6 +142,8 @@ impl View<'_> {
         let mut pods: Vec<_> =
             self.voters().map(|voter| self.set.pod_at(&voter.peer_ur_ls)).collect();
         pods.sort_unstable();
+
+        // The inner `None` is a voter that is no pod of this StatefulSet. Such voters sort first.
         let (Some(Some(needed)), Some(Some(last))) = (pods.get(voters / 2), pods.last()) else {
             return Ok(());
         };

@@ -122,6 +122,8 @@ pub(crate) async fn query_repair_states(
     found
 }
 
+/// Queries the process at one peer URL for its repair state. Returns `None` if it does not answer,
+/// is this member, or has another cluster or history.
 async fn query_repair_state_at(
     network: &dyn Network,
     own: Identity,

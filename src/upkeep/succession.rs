@@ -191,6 +191,8 @@ pub fn find<'a>(claim: &Claim, cluster: &Cluster<'a>) -> Result<&'a Member, Deni
             };
         }
         Some(id) => cluster.members.iter().find(|member| member.id == id.0),
+        // Without an ID, the name and a peer URL identify the member. Its successor has the same
+        // ones, and is skipped while both are listed.
         None => cluster.members.iter().find(|member| {
             let is_there = member.peer_ur_ls.iter().any(|url| claim.peer_urls.contains(url));
             let mut others = cluster.members.iter();

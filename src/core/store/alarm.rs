@@ -76,6 +76,8 @@ impl Alarms {
     ) -> Result<(Vec<AlarmMember>, bool), Rejection> {
         let action = AlarmAction::try_from(request.action).or(Err(Rejection::Malformed))?;
         let kind = AlarmKind::from_number(request.alarm);
+
+        // The type `NONE` selects all alarms for a list, and raises or clears nothing.
         if kind == AlarmKind::NONE {
             let all = if action == AlarmAction::Get { self.all() } else { Vec::new() };
             return Ok((all, false));

@@ -205,6 +205,8 @@ impl Store {
         let mut state = self.shared.state.write();
         state.published = PublishedPosition { applied, revision, compacted: self.jobs.scheduled };
         state.allocated = allocated.max(in_use);
+
+        // Readers learn of the end of a migration from etcd only with the entry that ends it.
         if !state.members.is_compatible && self.shared.is_compatible.load(Ordering::Relaxed) {
             self.shared.is_compatible.store(false, Ordering::Release);
         }
@@ -219,6 +221,7 @@ impl Store {
         results
     }
 
+    /// Executes a request of a kat entry, unless an alarm or the caller's permissions forbid it.
     fn admit_and_execute(
         &mut self,
         index: LogIndex,
@@ -313,6 +316,7 @@ impl Store {
         Ok(Reply::Put(response))
     }
 
+    /// Evaluates a txn's compares, and runs the chosen operations. A rejected txn writes nothing.
     pub(super) fn apply_txn(
         &self,
         txn: &pb::TxnRequest,

@@ -253,6 +253,7 @@ fn try_decode_entry(data: &Bytes) -> Result<Vec<DecodedCommand>, String> {
     entry.commands.into_iter().map(decode_command).collect()
 }
 
+/// Decodes one command of an entry. Fails if its request is unknown, or its ID is unreadable.
 fn decode_command(bytes: Bytes) -> Result<DecodedCommand, String> {
     // A command that cannot be decoded keeps its ID, so that its caller gets an answer.
     let Ok((command, compressed_values)) = decode_with_compressed_write(&bytes) else {

@@ -100,6 +100,8 @@ impl PurgeQueue {
 
         // The new purge covers, and so replaces, one that waits behind the running purge.
         self.queue.truncate(QUEUED_PURGES_MAX - 1);
+
+        // etcd keeps a compaction's hash only if the previous purge has finished by now.
         let is_whole = self.queue.is_empty();
         self.queue.push_back(PurgeJob::new(self.scheduled, to, is_whole));
         self.scheduled = to;
@@ -138,6 +140,7 @@ impl PurgeQueue {
 
         // The end of the purge is in the batch of its last deletions, so a crash keeps both or
         // neither.
+        // `listed` has the older revisions whose rows stay for unfinished range responses.
         let keeps_rows = job.listed.as_ref().is_some_and(|listed| !listed.is_empty());
         if is_done {
             batch.put(META_FAMILY, meta::FINISHED_COMPACTION, &job.to.to_be_bytes());
@@ -217,6 +220,8 @@ impl PurgeJob {
             let mut state = shared.state.write();
             let row_len = row.uncompressed_len();
             let fate = state.keyspace.purge_version(version, row.body.key, row_len, *to, listed);
+
+            // `split` totals the sizes of the rows whose values are stored separately.
             if fate == PurgeDecision::Goes {
                 state.keyspace.split -= row.split_row_bytes();
             }
@@ -225,6 +230,8 @@ impl PurgeJob {
             hasher.add_row(version, &row, fate == PurgeDecision::Survives);
             if fate == PurgeDecision::Goes {
                 *removed += 1;
+
+                // A later purge ends a slice here, so that it passes few deleted rows at a time.
                 if removed.is_multiple_of(SLICE_DELETED_ROWS_MAX) {
                     stops.insert(version.main);
                 }

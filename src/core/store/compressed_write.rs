@@ -68,6 +68,8 @@ impl ValueBlocks {
             }
             *value = whole;
 
+            // The put finds the block by its value's address, and need not compress the value
+            // again.
             let block = packed.slice(LENGTH_PREFIX_BYTES..);
             self.by_address.insert(value.as_ptr().addr(), (value.clone(), block));
         }

@@ -124,6 +124,7 @@ impl Reader {
         // Require 25% extra free space, because clients continue to write.
         let has_room = |bytes| shared.engine.free_bytes() >= bytes + bytes / 4;
         let fits = || {
+            // A snapshot or another long read keeps deleted rows, so they need room too.
             if self.is_frozen() {
                 has_room(in_use.max(shared.engine.disk_bytes())) && !self.needs_space_reclaim()
             } else {

@@ -118,6 +118,9 @@ impl PermissionChecker<'_> {
         let Some(mut rights) = self.accounts.merged_permissions(name) else {
             return Err(AuthRejection::PermissionDenied);
         };
+
+        // kat 0.2.0 treats a permission's empty key as the smallest key, and kat's log entries are
+        // applied by that rule.
         if self.rules.takes_empty_keys
             && let Some(wider) = rights.including_empty_key_grants()
         {
@@ -290,6 +293,7 @@ pub(super) fn admit_client_request(
     state.admission_check(ApplyRules::KAT_REQUESTS).admit(caller, request)
 }
 
+/// Returns whether a request is of a kind that writes keys, compacts, or grants or ends a lease.
 fn is_mutation(request: &Request) -> bool {
     match request {
         Request::Put(_)

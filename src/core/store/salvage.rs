@@ -63,6 +63,9 @@ impl Losses {
         }
 
         let mut losses = Losses::default();
+
+        // A position is the first 16 bytes of a row's key as a number, with the revision in the
+        // high half.
         let mut next = 0;
         while next < ROW_POSITION_END {
             let scanned = tolerate(|| {
@@ -111,6 +114,8 @@ impl Losses {
         let mut visit = |key: &[u8], unverified: &[u8]| {
             match tolerate(|| from.get(REVISIONS_FAMILY, key)) {
                 Ok(Some(row)) => self.copy_row(from, to, key, &row),
+                // The value is lost. Its key comes from the bytes that were read without
+                // verification.
                 Err(_) if (start..end).contains(&row_position(key)) => {
                     self.write_placeholder(to, key, unverified);
                 }

@@ -257,6 +257,8 @@ fn compare_holds(source: RevisionReader<'_>, compare: &Compare) -> bool {
             return has_keys || test.holds_for_key(source, None);
         }
         has_keys = true;
+
+        // The slices begin small and grow, because the first key that fails ends the scan.
         slice_keys = SCAN_SLICE_KEYS_MAX.min(4 * slice_keys);
 
         for part in split_into_fetch_batches(&mut picks) {
@@ -301,6 +303,7 @@ impl CompareCondition<'_> {
         source: RevisionReader<'_>,
         pick: Option<IndexHit>,
     ) -> Option<Ordering> {
+        // A compare with an unknown target counts as equal.
         let Some(target) = self.target else { return Some(Ordering::Equal) };
 
         if target == CompareTarget::Value {

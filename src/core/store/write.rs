@@ -75,6 +75,8 @@ impl<'a> WriteTxn<'a> {
         let version = self.next_version(false);
         let mut state = self.shared.state.write();
         let written = state.keyspace.put(version, &request.key, value, lease);
+
+        // `written.lease` is the lease that the key had before the put.
         state.leases.move_key(&request.key, written.lease, lease);
         let format = state.members.storage_format();
         drop(state);
@@ -125,6 +127,7 @@ impl<'a> WriteTxn<'a> {
             }
             response.deleted += len_to_i64(picks.len() as u64);
 
+            // `begin` is the store's revision before this transaction.
             let begin = self.begin;
             self.delete_keys(picks.into_iter().map(|pick| {
                 // A version that this transaction wrote is not the key's previous version.
@@ -177,6 +180,8 @@ impl<'a> WriteTxn<'a> {
         for (key, fetched) in keys {
             let version = self.next_version(true);
             let (previous, lease) = state.keyspace.delete(version, &key);
+
+            // Lease 0 means none, so this detaches the key.
             state.leases.move_key(&key, lease, 0);
 
             // A tombstone's row has only the key.

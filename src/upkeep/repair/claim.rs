@@ -90,6 +90,7 @@ pub async fn claim(
                 return Err(RepairError::Because(why));
             }
             Decision::NoMajority(why) => why,
+            // Only an unbroken series of `NoMajority` counts towards `MAJORITY_WAIT_MAX`.
             Decision::Wait(why) => {
                 leader_heard_at = clock.now();
                 why

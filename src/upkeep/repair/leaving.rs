@@ -38,10 +38,14 @@ pub(super) async fn await_turn_to_close(
     let own = replica.identity();
     let mut applied = replica.status().applied;
     let stale_at = applied;
+
+    // A stale store is intact, but takes the space that a snapshot needs. It needs no repair once
+    // its applied index advances.
     let is_behind = || repairer.is_stale() && replica.status().applied == stale_at;
 
     // A forked store has writes that no other member has.
     while replica.known_damage().is_some() || (is_behind() && !replica.is_forked()) {
+        // `found` has the damage that awaits a repair.
         let damage = repairer.0.found.borrow().clone()?;
         let known = KnownPeers::of(replica);
         let now_applied = replica.status().applied;
@@ -61,10 +65,13 @@ pub(super) async fn await_turn_to_close(
                 }
                 Err(Report { what, fix, .. }) => {
                     repairer.pause(Waiter::Repair, what, &fix).await;
+
+                    // `pause` has already slept for one poll interval.
                     network.clock().sleep(PRECONDITION_CHECK_INTERVAL - PEER_POLL_INTERVAL).await;
                 }
             },
             Err(obstacle) => {
+                // Of two members that announce `Leaving`, the one with the lower ID keeps it.
                 if !obstacle.keeps_claim(own.member) {
                     withdraw_repair_claim(repairer, network, State::Damaged).await;
                 }
@@ -172,6 +179,7 @@ async fn peers_have_own_writes(
     let revision = replica.reader().revision();
     let commit = replica.status().commit;
 
+    // A witness has a peer's checksums, which are compared with those of this store.
     let mut witnesses = Vec::new();
     for PeerRepairState { peer, .. } in others {
         if peer.state == State::Serving && commit < peer.applied {

@@ -180,6 +180,8 @@ async fn diagnose_open_failure(
     }
 
     let host = Arc::clone(repairer.host());
+
+    // An error that names the log's directory comes from the log, whatever the inspection finds.
     let names_log = text.contains(&*host.path(MemberPath::Log).to_string_lossy());
     let fault = match repairer.blocking(move || Ok(diagnose(&host.inspect()?))).await {
         // The log is readable but not writable: a new store would not help.
@@ -269,6 +271,8 @@ async fn replace_lost_member(
     network: &dyn Network,
     damage: &Damage,
 ) -> Result<(), RepairError> {
+    // The saved member list has the old IDs. Without it, the name and the peer URLs identify the
+    // member.
     let identity = repairer.known_peers().map(|known| known.identity());
     repairer.close(network, identity);
     let lost = LostMember {

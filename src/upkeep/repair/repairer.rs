@@ -430,6 +430,7 @@ impl Repairer {
         let is_resumed = self.unfinished().is_some();
         let now = self.host().wall_clock_time().as_second();
         self.update_repair_history(|entries| {
+            // A last record without an end is the interrupted repair, whose start time is kept.
             let interrupted = entries.pop_if(|entry| entry.ended.is_none());
             let began = interrupted.map_or(now, |entry| entry.began);
             entries.push(RepairRecord { damage: damage.clone(), began, ended: None, kept: None });

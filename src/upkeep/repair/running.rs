@@ -103,6 +103,8 @@ async fn keep_member_list_saved(repairer: &Repairer, replica: &Replica) {
         } else {
             MEMBER_LIST_SAVE_INTERVAL
         };
+
+        // `Some(None)` means that the member has stopped, and `None` that the time is up.
         if host.clock().timeout(limit, replica.members_changed(&members)).await == Some(None) {
             return;
         }
@@ -134,6 +136,7 @@ async fn promote_self_after_replacement(
     loop {
         let members = replica.reader().members();
         match members.iter().find(|member| member.id == own.0) {
+            // A new learner has no member list until it gets its store.
             None => {
                 let Some(_changed) = replica.members_changed(&members).await else { return };
             }
@@ -145,6 +148,7 @@ async fn promote_self_after_replacement(
             Some(_) if is_to_vote(own, &replica.reader().removed_members()) => {
                 clock.timeout(SELF_PROMOTION_TIMEOUT, try_promote_self(clock, replica, own)).await;
             }
+            // This learner has replaced no voter, so it does not promote itself.
             Some(_) => break,
         }
     }

@@ -64,10 +64,14 @@ pub async fn is_removed(
 ) -> bool {
     let urls = Vec::from_iter(BTreeSet::from_iter(set.other_urls(size).into_iter().chain(urls)));
     let others = query_repair_states(network, own, None, &urls).await;
+
+    // `Some(false)` means that the leader has a member list, and this member is not in it.
     let lacks = |other: &&PeerRepairState| {
         is_leader(other) && is_in_any_member_list([*other], own.member) == Some(false)
     };
     let Some(leader) = others.iter().find(lacks) else { return false };
+
+    // A successor's ID is derived from this member's, so the leader has known this member.
     if leader.members.iter().any(|member| succeeds(MemberId(member.id), own.member)) {
         return true;
     }

@@ -86,13 +86,18 @@ async fn scale_membership(
     replica: &Replica,
 ) -> Result<(), WaitReason> {
     let size = size?;
+
+    // `has_work` ignores health, so the list of healthy members is empty here.
     while sizing_view(set, size, replica, &replica.reader().members(), &[]).has_work() {
+        // The leader handles one scaling step or replacement request at a time.
         let _turn = network.beacon().claims.acquire().await;
         if replica.linearize().await.is_err() || !replica.status().is_leader {
             return Ok(());
         }
 
         let mut healthy = find_healthy_members(network, replica).await;
+
+        // The replica count may have changed during the waits above.
         let size = set.size().await?;
         let members = replica.reader().members();
         // The answers are seconds old if another member or the API was slow.
@@ -163,6 +168,8 @@ async fn check_volume_not_outdated(
     let pods = (0..size.unwrap_or(FIRST_PODS)).filter(|pod| !is_member(pod));
     let urls = Vec::from_iter(pods.flat_map(|pod| set.urls(pod)));
     let others = query_repair_states(network, replica.identity(), replica.history(), &urls).await;
+
+    // The linearizable read makes the member list below at least as new as the answers.
     if others.is_empty() || replica.linearize().await.is_err() {
         return Ok(());
     }
@@ -210,6 +217,9 @@ async fn maybe_promote_itself(set: &StatefulSet, network: &dyn Network, replica:
     }
 
     let Ok(size) = set.size_with(set.own).await else { return };
+
+    // The learner would be the second voter, unless another pod already waits to join.
+    // `is_pod_empty` returns `None` for a pod that is not waiting.
     let mut is_alone = reader.members().len() == 2 && 3 <= size;
     for pod in (0..size).filter(|pod| *pod != set.own) {
         is_alone = is_alone && is_pod_empty(network, &set.urls(pod)).await.is_none();

@@ -59,6 +59,7 @@ pub async fn begin(
             Err(wait) => Err(wait),
         };
 
+        // A member's files may have appeared in the directory during the wait.
         repairer.host().check_unchanged()?;
         match outcome {
             Ok(beginning) => return Ok(beginning),
@@ -124,9 +125,11 @@ async fn request_to_join(
     url: String,
     PeerIdentity { cluster, members, .. }: PeerIdentity,
 ) -> Result<Result<StartMode, WaitReason>, Report> {
+    // That member runs stock etcd, or has not finished the migration from it.
     if network.is_migrated(&url).await == Some(false) {
         return Ok(Ok(StartMode::Compatible(cluster, members)));
     }
+    // An operator has added this pod as the second voter, and the first has no quorum to admit it.
     if let Some(member) = set.awaited_voter(&members) {
         return Ok(Ok(StartMode::Join(Identity { cluster, member })));
     }
@@ -134,6 +137,8 @@ async fn request_to_join(
     let voters = members.iter().filter(|member| !member.is_learner).count();
     let (own, others): (Vec<_>, Vec<_>) =
         members.into_iter().partition(|member| set.pod_at(&member.peer_ur_ls) == Some(set.own));
+
+    // A voter with a name has run before, so this pod has lost that voter's data.
     if voters < 3 && own.iter().any(|member| !member.is_learner && !member.name.is_empty()) {
         let reason = "this pod has lost its data, and the other voters are no quorum without it";
         let hint = "mount its volume. If that is gone for good: restore the archive; or delete the \
@@ -171,6 +176,7 @@ async fn request_to_join(
         }
     };
 
+    // `last` is the highest ordinal of the other members. The replica count may exclude that pod.
     let hint = match last.filter(|last| size <= *last) {
         Some(last) => {
             format!("the other members need a quorum; if they lack it: {}", set.scale_command(last))
@@ -194,6 +200,7 @@ async fn check_may_bootstrap(
 
     set.check_no_surplus_volumes(size).await?;
 
+    // Pod 0 is this pod, and `Former` has the files of its removed member, if any.
     let is_empty = async |pod| match pod {
         0 => !repairer.host().exists(MemberPath::Former),
         _ => is_pod_empty(network, &set.urls(pod)).await == Some(true),
@@ -236,6 +243,8 @@ pub async fn await_return(
     host.save(MemberPath::Removed, None)
 }
 
+/// Asks the raft leader whether its member list has `own`. Fails with a reason to wait if no leader
+/// answers.
 async fn query_is_still_member(
     set: &StatefulSet,
     network: &dyn Network,

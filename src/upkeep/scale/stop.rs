@@ -48,6 +48,8 @@ pub async fn await_stop(
         };
 
         let waited = clock.now() - began;
+
+        // The loop logs only when the size changes.
         let is_news = size != last;
         last = size;
         if replica.status().leader.is_some() {
@@ -140,6 +142,9 @@ async fn cluster_needs_this_pod(
 
     // The pod is needed unless another voter reaches a majority without it.
     others.retain(|other| voters.contains(&other.peer.id) && !other.members.is_empty());
+
+    // `reached` counts a voter and the others to which it is connected. A voter that reports no
+    // `links` counts as connected to all.
     let reached = |one: &PeerRepairState| {
         let is_linked = |id: MemberId| one.links.as_ref().is_none_or(|links| links.contains(&id.0));
         let ids = others.iter().map(|other| other.peer.id);

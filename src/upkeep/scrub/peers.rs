@@ -74,6 +74,7 @@ pub(super) async fn fetch_peer_digest(
         match response.and_then(parse) {
             Ok(Response::Digest(digest)) => return Ok(member_digest(digest, true)),
             Ok(Response::Missing) => return Err("it has no checksums for this scrub".to_owned()),
+            // The peer is still computing, so the timeout begins anew.
             Ok(Response::Pending) => seen = clock.now(),
             Ok(Response::Behind) if is_late => return Err("it is behind".to_owned()),
             Err(QueryError::Unsupported) => break,
@@ -87,6 +88,8 @@ pub(super) async fn fetch_peer_digest(
 
     // The peer does not scrub, and may not have applied the revision yet.
     let deadline = clock.now() + PEER_ABSENCE_TIMEOUT;
+
+    // An error counts as the answer only after the deadline.
     let accept = |answer: Answer| (answer.is_ok() || deadline <= clock.now()).then_some(answer);
     let hashed = hashes::ask(network, replica, peer, revision, accept).await?;
     let digest = Digest {

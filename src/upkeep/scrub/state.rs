@@ -92,6 +92,7 @@ impl Scrubs {
     /// Loads the last scrub outcome from disk, and makes the replica keep scrub marks (the raft
     /// entries that start a scrub) for [`run`](super::run).
     pub fn new(host: Arc<dyn Host>, replica: Replica) -> Scrubs {
+        // A record with another cluster or member ID does not describe this member's files.
         let is_own =
             |record: &ScrubRecord| record.owner == cluster_and_member_ids(replica.identity());
         let last = host.read_json(MemberPath::Scrub).filter(is_own);

@@ -384,6 +384,7 @@ impl<'r, 'a> CostEstimator<'r, 'a> {
         })
     }
 
+    /// Estimates the cost of a range from the index, without reading a row.
     fn estimate_range(&mut self, request: &RangeRequest) -> Cost {
         let one = Cost { looks: 1, ..Cost::default() };
         let shared = self.reader.shared_store();
@@ -394,6 +395,8 @@ impl<'r, 'a> CostEstimator<'r, 'a> {
         // A future revision may have arrived by the time that the request runs.
         let at = state.published.resolve_revision(request.revision.min(newest));
         let (Ok(plan), Ok(at)) = (RangePlan::new(request), at) else { return one };
+
+        // The response holds `held` keys. Their rows are read for values, or for an older revision.
         let holding = |looks, held, held_bytes| {
             let reads_rows = plan.needs_values() || at < newest;
             let (reads, read_bytes) = if reads_rows { (held, held_bytes) } else { (0, 0) };
@@ -440,6 +443,8 @@ impl<'r, 'a> CostEstimator<'r, 'a> {
             return bound.fieldwise_max(counted);
         }
 
+        // `steps` is the number of keys that the estimate may still visit. Without a scan, the
+        // result is only the upper bound, and counts as loose.
         let walked = if wanted <= self.steps {
             Cost::run_uncounted(|| self.estimate_by_index_scan(&plan, request, range, at))
         } else {
@@ -467,6 +472,7 @@ impl<'r, 'a> CostEstimator<'r, 'a> {
         while left > 0
             && let Some(from) = next
         {
+            // The callback returns false to cancel the scan.
             if self.steps == 0 || !self.reader.pace_callback()() {
                 return None;
             }
@@ -483,6 +489,8 @@ impl<'r, 'a> CostEstimator<'r, 'a> {
             cost.looks += looks;
 
             for pick in picks.iter().filter(|pick| plan.accepts_mod_revision(pick.version.main)) {
+                // `head` is the key's metadata. If it is not in memory, the range reads the row for
+                // it.
                 if plan.sorts_by_value() || pick.head.is_none() {
                     cost.reads += 1;
                     cost.read_bytes += pick.row_len();
@@ -507,6 +515,7 @@ impl<'r, 'a> CostEstimator<'r, 'a> {
             }
         }
 
+        // A response with values reads at least the rows that it holds.
         let (reads, read_bytes) = if wants.keys { (0, 0) } else { (cost.held, cost.held_bytes) };
         Some(cost.fieldwise_max(Cost { reads, read_bytes, ..cost }))
     }

@@ -114,6 +114,8 @@ impl RowSortBuffer {
             // Rows that tie on a digit need another pass, unless their keys end within that digit.
             let next_depth = depth + common.len() + RADIX_DIGIT_BYTES;
             for tie in order.chunk_by_mut(|one, other| one.0 == other.0) {
+                // A digit's last byte is the length of the key's rest, capped just above a digit's
+                // size.
                 let ((_, low_half), _) = tie[0];
                 let suffix_len = usize::from(low_half.to_be_bytes()[7]);
                 if tie.len() > 1 && suffix_len > RADIX_DIGIT_BYTES {

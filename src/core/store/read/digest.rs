@@ -85,6 +85,8 @@ impl Reader {
     /// it reads no file.
     pub(crate) fn capture_scrub_mark(&self) -> ScrubMark {
         let store = Arc::clone(&self.shared_store());
+
+        // Revision 0 means the newest. The scan runs later, so the digest's `keys` is 0 for now.
         let keys = HashKvScan::new(&store, 0).expect("the newest revision is readable");
 
         let state = store.state.read();

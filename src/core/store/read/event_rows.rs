@@ -76,6 +76,8 @@ impl Reader {
         fragment_bytes: usize,
     ) -> Result<Vec<EventRows>, Rejection> {
         let view = self.pin_revision(revision)?;
+
+        // The previous revision supplies `prev_kv`, unless it is compacted.
         let before = match view.shared_store().pin_requested_revision(revision - 1) {
             Ok(previous_view) => Some(ResponsePin::new(&previous_view)),
             Err(_) => None,
@@ -180,6 +182,8 @@ impl PinnedRevision {
             let mut has_gap = false;
             let mut collect = |key: &[u8], row: &[u8]| {
                 let (version, StoredRow { body, .. }) = StoredRow::parse_with_version(key, row);
+
+                // A revision's rows are numbered consecutively, so a gap means a removed row.
                 has_gap |= version.sub != sub;
                 sub = version.sub + 1;
                 seen += 1;

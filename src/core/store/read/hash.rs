@@ -55,6 +55,8 @@ impl KvHasher {
         is_alive: bool,
     ) {
         self.is_anything_alive |= is_alive;
+
+        // HashKV omits a tombstone at the compact revision, whether or not its row still exists.
         if version.deleted && version.main == self.compacted {
             return;
         }
@@ -68,6 +70,8 @@ impl KvHasher {
         let key = &key[..if version.deleted { 18 } else { 17 }];
 
         let add = |sum| row.extend_crc(crc32c_append(sum, key));
+
+        // `sum_of_all` is the result if no key is alive in the end, and `sum` otherwise.
         if !self.is_anything_alive {
             self.sum_of_all = add(self.sum_of_all);
         }
@@ -165,6 +169,8 @@ impl HashKvScan {
             let is_doomed = version.main <= compacted
                 && index.and_then(|index| index.compaction_survivor(compacted)) != Some(version);
             let is_alive = index.and_then(|index| index.visible_version_at(at)) == Some(version);
+
+            // etcd counts a key as dead if the hashed revision has deleted it and put it again.
             let is_recreated = *follows_etcd
                 && compacted < at
                 && version.main == at

@@ -230,6 +230,7 @@ fn read_events_by_version(
     let mut piece = HistoryBuilder::new(bytes_max, LOOKED_UP_ROWS_MAX);
     for (at, version) in versions.iter().enumerate() {
         if !piece.try_count_row(*version) {
+            // The argument is the revision at which the next batch begins.
             return piece.finish(version.main);
         }
 

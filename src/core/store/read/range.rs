@@ -129,6 +129,7 @@ impl<'a> RangePlan<'a> {
             // Rows are fetched one batch at a time, so that the limit can drop some before the next
             // batch takes memory.
             while !slice.is_empty() && source.should_continue() {
+                // `head` is the key's metadata. If it is not in memory, it comes from the row.
                 let reads_rows =
                     self.sorts_by_value() || slice.iter().any(|pick| pick.head.is_none());
                 let mut count = slice.len();

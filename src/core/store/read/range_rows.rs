@@ -82,6 +82,7 @@ impl RangeRows {
             };
         }
 
+        // The key beyond the limit is not in `rows`, but the scan has passed it.
         let seen = len_to_i64(rows as u64) + i64::from(more);
         let count =
             source.try_count_keys(&range).unwrap_or_else(|| seen + scout.count_remaining(source));
@@ -165,6 +166,7 @@ pub(super) fn append_kvs(source: RevisionReader<'_>, picks: &mut [IndexHit], out
     }
 }
 
+/// Appends the rows of `picks` to `out` in order, encoded as in a `RangeResponse`.
 fn append_fetch_batch(source: RevisionReader<'_>, picks: &mut [IndexHit], out: &mut Vec<u8>) {
     let shared = source.shared;
     // Once all large rows are split, only the small rows are fetched into memory.

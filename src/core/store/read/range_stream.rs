@@ -88,6 +88,8 @@ impl RangeStream {
         let end = match &mut self.pieces {
             ChunkSource::InOrder(pieces) => pieces.next_chunk(view.revision_reader(), out),
             ChunkSource::Sorted(request) => {
+                // The sorted keys form one chunk. Its header is made below, so any revision will
+                // do.
                 let RangeResponse { kvs, more, count, .. } =
                     run_range(view.revision_reader(), request, 0)?;
                 RangeResponse { kvs, ..RangeResponse::default() }.encode_raw(out);
@@ -95,6 +97,7 @@ impl RangeStream {
             }
         };
 
+        // Only the last chunk has a header, `more` and `count`.
         let Some(LastChunkFields { more, count }) = end else {
             return Ok(Some(RangeResponse::default()));
         };
@@ -124,6 +127,7 @@ struct KeyOrderedChunks {
 }
 
 impl KeyOrderedChunks {
+    /// Counts the keys of the range, and positions the stream at the first one.
     fn new(
         source: RevisionReader<'_>,
         request: &RangeRequest,
@@ -134,6 +138,8 @@ impl KeyOrderedChunks {
             RangeCursor::new(&range, ScanFields::default()).count_remaining(source)
         });
         let limit = usize::try_from(request.limit.max(0)).unwrap_or(usize::MAX);
+
+        // A limit of 0 or less means unlimited, which is `None` here.
         let left = Some(limit).filter(|limit| *limit > 0);
         let wants = ScanFields { keys: request.keys_only, bodies: !request.keys_only };
 
@@ -168,6 +174,7 @@ impl KeyOrderedChunks {
 
     /// Appends the keys of the next chunk to `out`, and returns their number.
     fn append_next_kvs(&mut self, source: RevisionReader<'_>, out: &mut Vec<u8>) -> usize {
+        // `keys` is the most keys for this chunk; a negative number means unlimited.
         let keys_max = usize::try_from(self.keys).unwrap_or(usize::MAX);
         let keys_max = keys_max.min(self.left.unwrap_or(usize::MAX));
         let bytes_max = self.bytes_target.saturating_mul(2);

@@ -48,7 +48,9 @@ impl Reader {
                 shared.warn_of_low_space();
                 return false;
             }
+            // The call has already waited for a running RocksDB compaction.
             SpanRoom::Busy => return true,
+            // A snapshot, a scrub or a damaged file keeps the old rows from being freed.
             SpanRoom::Held => return false,
         };
         shared.conversion_waits.store(false, Ordering::Relaxed);
@@ -134,6 +136,7 @@ impl SharedStore {
         batch: Batch,
         sizes: SplitRowBytes,
     ) {
+        // The lock keeps a purge from removing the version between the check and the write.
         let _purging = self.purging.lock();
         let mut state = self.state.write();
         let exists = state.keyspace.get(key).is_some_and(|index| {

@@ -159,6 +159,7 @@ impl WholeRowReader<'_> {
                 if bytes < 4 * THROTTLE_STEP_BYTES {
                     return Continue(());
                 }
+                // The appended zero gives the smallest key after this one.
                 next = Some([key, &[0]].concat());
                 Break(())
             });
@@ -205,6 +206,7 @@ impl WholeRowReader<'_> {
             Continue(())
         });
 
+        // The last rows are still buffered. No row follows them, so a break changes nothing.
         let (Break(()) | Continue(())) = self.join_buffered_stubs(&mut waiting, visit);
     }
 
@@ -227,6 +229,8 @@ impl WholeRowReader<'_> {
         }));
         let last = rows.iter().rfind(|row| row.needs_value).expect("the first one is");
         let first = rows[0].key;
+
+        // The scan's end is exclusive, and the appended zero keeps the last key within it.
         let end = [last.key, &[0]].concat();
 
         let mut visit_row = |waiting: WaitingRow<'_>, found: Option<&[u8]>| {

@@ -79,6 +79,7 @@ impl Reader {
             if may_postpone && self.needs_space_reclaim() {
                 return Err(io::Error::other(SnapshotPostponed));
             }
+            // The callback returns false to cancel the snapshot.
             if self.pace_callback()() {
                 Ok(())
             } else {
@@ -148,6 +149,8 @@ impl Frozen for CancellableScan<'_> {
 }
 
 impl RowExporter<'_> {
+    /// Reads the state that has no history (leases, users and roles), the applied index and the
+    /// revision.
     fn read_unversioned_state(self) -> UnversionedState {
         let mut cut = UnversionedState::default();
         let place =

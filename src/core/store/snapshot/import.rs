@@ -279,6 +279,7 @@ impl RowImporter {
         }
     }
 
+    /// Imports the next item of the snapshot: the start of a bucket, a row, or the end of a bucket.
     fn import_item(&mut self, item: Item<'_>) -> io::Result<()> {
         match (item, self.bucket) {
             (Item::Bucket(_), Some((name, _))) => {
@@ -299,6 +300,7 @@ impl RowImporter {
                     return Err(malformed_error(why));
                 }
             }
+            // The rows of an unknown bucket are skipped.
             (Item::Row(..), None) => {}
             (Item::End, _) => {
                 self.depth -= 1;
@@ -397,6 +399,7 @@ impl RowImporter {
         Some(())
     }
 
+    /// Imports a row of the bucket `cluster`, and skips an unknown key; `None` for a malformed row.
     fn import_cluster_row(&mut self, key: &[u8], row: &[u8]) -> Option<()> {
         match key {
             b"clusterVersion" => {
@@ -444,6 +447,7 @@ impl RowImporter {
         Some(())
     }
 
+    /// Records a row of the bucket `meta`, and skips an unknown key; `None` for a malformed row.
     fn import_meta_row(&mut self, key: &[u8], row: &[u8]) -> Option<()> {
         let compaction = || {
             let revision = parse_etcd_revision_key(row)?.main;
@@ -537,6 +541,7 @@ impl RowImporter {
         cluster: ClusterId,
         source: Option<&TakeoverPosition>,
     ) -> io::Result<Genesis> {
+        // `source` is set in a takeover, and has the position that etcd's WAL gives.
         let own = (LogIndex(self.index.cast_unsigned()), Term(self.term.cast_unsigned()));
         let (index, term) = source.map_or(own, |source| source.position);
         let is_missing = source.is_none() && (index.0 == 0 || term.0 == 0);
@@ -584,6 +589,7 @@ impl RowImporter {
             self.write_bumped_row(Version { main, sub: 0, deleted: false }, &[]);
         }
         for (sub, change) in (0..).zip(changes) {
+            // A change with version 0 stands for the deletion of its key.
             let deleted = change.version == 0;
             let row = if deleted {
                 KeyValue { key: change.key.clone(), ..KeyValue::default() }

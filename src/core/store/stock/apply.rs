@@ -126,6 +126,7 @@ impl Store {
         }
     }
 
+    /// Checks and executes a command by the rules of the release that the stock etcd members run.
     fn apply_etcd_command(
         &mut self,
         index: LogIndex,
@@ -134,6 +135,9 @@ impl Store {
     ) -> Result<Reply, Rejection> {
         let EtcdCommand { caller, mut request, nested, wants_ranges, .. } = command;
         let rules = self.shared.state.read().etcd_apply_rules();
+
+        // The minimum TTL and the limit on learners are not in etcd's entries, so they are set
+        // here.
         self.etcd_limits.apply_with_rules(rules, &mut request);
 
         if let Request::Txn(txn) = &mut request {
@@ -142,6 +146,7 @@ impl Store {
                 let source = self.shared.unpublished_reader(work);
                 *txn = nested.flatten(|compares| all_compares_hold(source, compares));
             }
+            // Only a txn that a kat member has proposed may need the results of its ranges.
             if !wants_ranges {
                 make_ranges_count_only(txn);
             }

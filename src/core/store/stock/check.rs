@@ -46,6 +46,8 @@ impl Reader {
         let shared = self.shared_store();
         let rules = {
             let state = shared.state.read();
+
+            // Without a release, these are the rules of the cluster version's newest patch.
             let rules = ApplyRules::for_cluster(state.members.cluster_version(), None);
             // The clients of kat get the newest checks, whichever release applies their entries.
             if rules != state.etcd_apply_rules()
@@ -77,6 +79,7 @@ impl Reader {
                 if !has_revisions || !may_diverge_on_ranges(rules, txn) {
                     return Ok(());
                 }
+                // Revision 0 means the newest.
                 let view = self.pin_revision(0)?;
                 EvaluatedTxn::new(view.revision_reader(), txn)?
                     .check_ops(view.revision_reader(), view.published)

@@ -67,6 +67,7 @@ impl EtcdMetadata {
     pub(crate) fn apply_wal_entry(&mut self, data: &Bytes) {
         let Ok(Some(EtcdCommand { request, .. })) = decode_command(data) else { return };
         match request {
+            // The alarm type 0 is `NONE`, which raises and clears nothing.
             Request::Alarm(request) if request.alarm != 0 => {
                 let alarm = AlarmMember { member_id: request.member_id, alarm: request.alarm };
                 match request.action() {

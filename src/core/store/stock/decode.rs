@@ -123,6 +123,7 @@ pub fn subject(data: &Bytes) -> Result<EtcdEntryKind, UnreadableEtcdData> {
         if hashed.is_empty() { EtcdEntryKind::Other } else { EtcdEntryKind::PasswordHash }
     };
     Ok(match request {
+        // The first byte shows a membership change or a v2 request, which every release reads.
         _ if matches!(data[0], CONF_CHANGE_TAG | FIRST_FIELD_TAG) => EtcdEntryKind::Members,
         Request::MemberAttributes(_) | Request::ClusterVersion(_) => EtcdEntryKind::MembersSince35,
         Request::Alarm(_) | Request::Downgrade(_) => EtcdEntryKind::Condition,
@@ -171,6 +172,7 @@ fn command_without_caller(id: u64, request: Request) -> EtcdEntryContent {
     }))
 }
 
+/// Decodes an entry that holds one of etcd's internal raft requests.
 fn decode_normal_entry(data: &Bytes) -> Result<EtcdEntryContent, UnreadableEtcdData> {
     // Most entries are decoded by prost. The others need etcd's lenient rules, which leave a txn
     // empty because it may nest too deeply.
@@ -181,6 +183,9 @@ fn decode_normal_entry(data: &Bytes) -> Result<EtcdEntryContent, UnreadableEtcdD
             let mut full_txn = None;
             if let Some(Etcd::Txn(txn)) = &mut entry.request {
                 let decoded = NestedTxn::decode(nested::last_field_bytes(data, TXN_FIELD_NUMBER)?)?;
+
+                // This copy assumes that all nested compares hold. The applier flattens the txn
+                // anew.
                 *txn = decoded.flatten(|_| true);
                 full_txn = Some(decoded);
             }
@@ -192,6 +197,7 @@ fn decode_normal_entry(data: &Bytes) -> Result<EtcdEntryContent, UnreadableEtcdD
     let request = match entry.request {
         None => return Err(malformed_data_error("its request is unknown")),
         Some(Etcd::V2(request)) => return convert_v2_request(&request),
+        // This special range announces the stock etcd members' release in its `range_end`.
         Some(Etcd::Range(range)) if range.key == RELEASE_ANNOUNCEMENT_KEY => {
             let release = Release::parse(&String::from_utf8_lossy(&range.range_end));
             return Ok(EtcdEntryContent::Release(id, release));
@@ -258,6 +264,7 @@ pub(super) fn canonical_base64(text: String) -> String {
     GO.decode(text.replace(['\r', '\n'], "")).map_or(text, |bytes| STANDARD.encode(bytes))
 }
 
+/// Converts a v3 request of etcd's log to kat's form; `None` if kat has nothing to apply for it.
 fn convert_v3_request(request: Etcd) -> Option<Request> {
     let auth = |change| Request::Accounts(log::Accounts { change: Some(change) });
     Some(match request {
@@ -310,8 +317,12 @@ fn cluster_version_request(version: String) -> Request {
     Request::ClusterVersion(log::ClusterVersion { version, format: 0, writer: String::new() })
 }
 
+/// Converts a v2 request. Only one that sets the cluster version or a member's attributes becomes a
+/// command.
 fn convert_v2_request(request: &etcd::V2Request) -> Result<EtcdEntryContent, UnreadableEtcdData> {
     let path = String::from_utf8_lossy(&request.path);
+
+    // A put with a `previous_` field is conditional, and not a plain set.
     let is_set = request.method == "PUT"
         && request.previous_value.is_empty()
         && request.previous_index == 0
@@ -354,6 +365,7 @@ struct PromotionFlag {
     is_promotion: bool,
 }
 
+/// Converts a membership change of etcd's log to kat's request.
 fn convert_conf_change(change: &etcd::ConfChange) -> Result<Request, UnreadableEtcdData> {
     let member = change.member;
     let kind = Kind::try_from(change.kind.unwrap_or_default()).map_err(malformed_data_error)?;
@@ -361,6 +373,7 @@ fn convert_conf_change(change: &etcd::ConfChange) -> Result<Request, UnreadableE
         return Ok(Request::MemberRemove(log::MemberRemove { member }));
     }
 
+    // The context is one JSON object, with the member's fields and the flag of a promotion.
     let PromotionFlag { is_promotion } =
         serde_json::from_slice(&change.context).map_err(malformed_data_error)?;
     let row: export::EtcdMemberJson =
@@ -378,6 +391,8 @@ fn convert_conf_change(change: &etcd::ConfChange) -> Result<Request, UnreadableE
         _ => {
             // The store and raft must agree on whether the member is a learner.
             row.is_learner = kind == Kind::AddLearner;
+
+            // The applier sets `learners_max`, because the limit depends on the etcd release.
             Request::MemberAdd(log::MemberAdd { member: Some(row), learners_max: 0, replaces: 0 })
         }
     })

@@ -69,6 +69,8 @@ pub fn encode(
     } else {
         (caller.user.clone(), caller.auth_revision)
     };
+
+    // The flag makes kat members compute the results of the txn's ranges.
     let wants_ranges = matches!(request, Etcd::Txn(_));
     let header = Some(etcd::Header { id, user, auth_revision, wants_ranges });
     Ok(etcd::Entry { id: 0, header, request: Some(request) }.encode_to_vec())
@@ -93,6 +95,7 @@ fn txn_nesting_depth(txn: &TxnRequest) -> usize {
     nested.max().unwrap_or(0)
 }
 
+/// Converts a change of users, roles or authentication to the request in etcd's log.
 fn to_etcd_auth_request(change: AccountChange) -> Etcd {
     match change {
         AccountChange::Enable(enable) => Etcd::AuthEnable(enable),
@@ -115,6 +118,8 @@ fn to_etcd_auth_request(change: AccountChange) -> Etcd {
     }
 }
 
+/// Encodes a membership change as an entry in etcd's format, with the member as JSON in its
+/// context.
 fn encode_conf_change(reader: &Reader, id: u64, request: Request) -> Result<Vec<u8>, Rejection> {
     let json = |member: &Member, is_promotion: bool| {
         let mut json = serde_json::json!(export::EtcdMemberJson::from_member(member));

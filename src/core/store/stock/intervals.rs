@@ -41,6 +41,7 @@ pub(in crate::store) fn allows_empty_range<'a>(
     wanted: &KeyRange,
     rules: ApplyRules,
 ) -> bool {
+    // The result depends on the shape of etcd's red-black tree, so the same tree is built here.
     let mut root = None;
     for permission in permissions {
         let range = KeyRange::new(&permission.key, &permission.range_end);
@@ -82,6 +83,8 @@ fn insert_interval(
 ) -> Box<IntervalNode> {
     let Some(mut top) = tree else { return new };
     let is_before = new.from < top.from || (orders_ends && new.from == top.from && new.to < top.to);
+
+    // Child 0 is the left one, and child 1 the right one.
     let (side, other) = if is_before { (0, 1) } else { (1, 0) };
     let mut child = insert_interval(top.children[side].take(), new, orders_ends);
 

@@ -55,6 +55,8 @@ fn reencode_known_fields(
     data: &Bytes,
 ) -> Result<Vec<u8>, InvalidMessage> {
     let mut out = Vec::new();
+
+    // A txn may nest too deeply, so it stays empty here, and `nested.rs` decodes it.
     if message.full_name() == TXN_MESSAGE_NAME {
         return Ok(out);
     }
@@ -67,6 +69,7 @@ fn reencode_known_fields(
             (Kind::Message(inner), FieldValue::Bytes(bytes)) => {
                 reencode_known_fields(&inner, &bytes)?.into()
             }
+            // etcd stores a member's attributes as JSON, which replaces invalid bytes.
             (Kind::String, FieldValue::Bytes(bytes))
                 if message.full_name() == ATTRIBUTES_MESSAGE_NAME =>
             {

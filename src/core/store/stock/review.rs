@@ -82,6 +82,8 @@ impl<R: Read + Seek> WalReview<R> {
         })?;
 
         accounts.rebuild_permissions();
+
+        // The entries are compared under the oldest and the newest rules of this cluster version.
         let oldest = ApplyRules::oldest_for_cluster_version(version);
         let newest = ApplyRules::for_cluster(version, None);
         let leases = Leases::default();
@@ -173,6 +175,7 @@ impl<R: Read + Seek> WalReview<R> {
         Some((caller, request))
     }
 
+    /// Returns whether the oldest and the newest etcd release may give a request different results.
     fn differs_between_releases(
         &self,
         caller: &Caller,
@@ -180,7 +183,10 @@ impl<R: Read + Seek> WalReview<R> {
         leases: &Leases,
     ) -> bool {
         let admits = |rules| self.admission_check(rules, leases).admit(caller, request).is_ok();
+
+        // `needs` is the change of etcd's behaviour on which the request's result depends, if any.
         let needs = match request {
+            // A txn without puts and deletions changes no member's store.
             Request::Txn(_) if possible_writes(request) == (Vec::new(), false) => return false,
             Request::Accounts(log::Accounts { change: Some(change) }) => match change {
                 AccountChange::RoleGrantPermission(grant) => {

@@ -48,6 +48,8 @@ impl PrefixCensus {
         census
     }
 
+    /// Records the size of each prefix of a sampled key, level by level, and links it to its
+    /// parent.
     fn record_key_prefixes(&mut self, tree: &Tree<KeyIndex>, key: &[u8]) {
         let name = &key[..key.len().min(GROUP_PREFIX_BYTES_MAX)];
         let mut parent = &key[..0];
@@ -65,6 +67,9 @@ impl PrefixCensus {
                     RangeSize::of_prefix(tree, prefix)
                 };
                 self.sums.insert(prefix.to_vec(), sums);
+
+                // `vital` has the prefixes that the `auto` quota never closes, and the loop ends at
+                // one.
                 if is_auto_quota_exempt(tree, prefix) {
                     self.vital.push(prefix.to_vec());
                 }
@@ -120,6 +125,8 @@ impl PrefixCensus {
         {
             // The parent is the cause if its growth is spread over many children, or keeps moving
             // on from closed children to new ones.
+            // Growth counts as spread if no child has more than a quarter of it, or a tenth at the
+            // top level.
             let shares = if parent.is_empty() { 10 } else { 4 };
             let is_spread = growth(top) <= growth(parent) / shares;
             let closed_siblings =

@@ -43,6 +43,8 @@ impl SizeSample {
     /// Takes a sample of the store's sizes, holding the lock only for short steps.
     pub fn of(reader: &Reader) -> SizeSample {
         let shared = reader.shared_store();
+
+        // The sampled keys are the bounds of the measured ranges. The first is the empty key.
         let mut keys = vec![Box::<[u8]>::default()];
         let mut add = |key: &[u8]| keys.push(key[..key.len().min(SAMPLED_KEY_BYTES_MAX)].into());
 

@@ -211,6 +211,7 @@ fn collect_all_puts<'a>(txn: &'a TxnRequest, puts: &mut Vec<&'a PutRequest>) {
     }
 }
 
+/// Returns the first prefix quota that refuses `puts`, which are judged together.
 fn find_exceeded_quota(shared: &SharedStore, puts: &[&PutRequest]) -> Option<OverQuota> {
     let policy = shared.policy.read();
     for limit in prefix_limits(&policy) {

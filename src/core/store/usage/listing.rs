@@ -115,6 +115,7 @@ impl Reader {
             visit,
         );
 
+        // A key with few versions counts too, if its history is a tenth of the prefix's size.
         let is_heavy = |key: &LongHistory| key.versions > 2 && key.bytes >= total.bytes() / 10;
         found.retain(|key| key.versions >= LONG_HISTORY_VERSIONS_MIN || is_heavy(key));
         found.sort_by_key(|key| Reverse(key.bytes));
@@ -199,6 +200,7 @@ fn listing_row_for_key(
         ChildPrefix::Key => {}
     }
 
+    // A key that is too long for a row's name is listed as the prefix to which it was cut.
     if name.len() < key.len() {
         return group(name);
     }
@@ -221,6 +223,8 @@ pub(super) fn visit_sampled_keys(
 
     for step in 0..=2 * steps {
         let is_complete = step <= steps;
+
+        // Each later step skips an equal share of the bytes, so `steps` more reach the end.
         let skip = if is_complete { 0 } else { measure(held) / steps };
 
         // Each step takes the lock anew, so that the applier waits for one step at most.

@@ -97,6 +97,8 @@ impl QuotaPolicy {
         quota: u64,
     ) {
         let percent = (size * 100).checked_div(quota).unwrap_or(0);
+
+        // A frozen store refuses updates below its closed prefixes too, not only new keys.
         self.is_frozen = REFUSE_UPDATES_PERCENT <= percent;
 
         // Each prefix reopens by the rule of the tracker that has closed it.
@@ -113,12 +115,17 @@ impl QuotaPolicy {
             self.all.marks = None;
             return;
         }
+        // `reviewed` has the size and the sample of the last check. A small change needs no new
+        // one.
         let (reviewed_size, _) = self.reviewed;
         if size.abs_diff(reviewed_size) <= quota / REVIEW_STEP_QUOTA_DIVISOR {
             return;
         }
 
         let now = Arc::new(PrefixCensus::sample_tree(tree));
+
+        // While there is room, an unclear cause is left to a later sample, and its parent stays
+        // open.
         let can_wait = percent < CLOSE_PARENT_PERCENTS[usize::from(self.is_frozen)];
 
         // Refusing new keys stops only the growth of live bytes, so that growth is judged first.
@@ -165,8 +172,12 @@ impl QuotaPolicy {
         let prefix = now.fastest_growing_prefix(since, measure, &closed, can_wait);
 
         let last = &self.reviewed.1;
+
+        // The empty prefix stands for the whole store.
         let is_cause = now.growth_since(since, &[], RangeSize::bytes) / 2
             <= now.growth_since(since, &[], measure);
+
+        // The prefix must have over a tenth of the store's growth since the last check.
         let still_grows =
             now.growth_since(last, &[], measure) / 10 < now.growth_since(last, prefix, measure);
         let is_open = !prefix.is_empty() && !closed.iter().any(|other| prefix.starts_with(other));

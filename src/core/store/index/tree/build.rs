@@ -185,6 +185,8 @@ impl<V: TreeValue> SortedRun<V> {
         while let Some(next) = &mut least {
             let key = &mut next.key;
             let source = &mut sources[next.source];
+
+            // A whole leaf moves at once if its keys precede the next key of every other run.
             let limit = waiting.peek().map(|Reverse(other)| &other.key[..]);
             if let Some(earlier) = builder.last_value_for_key(key) {
                 let marked = combine(earlier, source.take_entry().0);

@@ -136,6 +136,8 @@ impl<V: TreeValue> Node<V> {
         }
     }
 
+    /// Visits the entries in `from..to`, and skips the subtrees that have no change at revision
+    /// `since` or later.
     pub(super) fn visit_changed_since<'a, B>(
         &'a self,
         from: &[u8],
@@ -147,6 +149,7 @@ impl<V: TreeValue> Node<V> {
             Node::Branch(branch) => {
                 let last = to.map_or(branch.separators.len(), |to| branch.child_index(to));
                 for at in branch.child_index(from)..=last {
+                    // `stamp` is an upper bound for the revision of the subtree's last change.
                     if branch.summaries[at].stamp >= since {
                         branch.children[at].visit_changed_since(from, to, since, visit)?;
                     }
@@ -208,6 +211,8 @@ impl<V: TreeValue> Node<V> {
         }
     }
 
+    /// Updates or inserts the entry of `key`, and marks it as live. `write` changes an existing
+    /// value in place and returns its growth, or returns the value for a new entry.
     pub(super) fn upsert(
         &mut self,
         key: &[u8],
@@ -334,7 +339,9 @@ impl<V: TreeValue> Leaf<V> {
         EntryChange { was, is, stamp: self.values[at].stamp(), grown }
     }
 
+    /// Inserts a live entry at position `at`, and splits the leaf if it overflows.
     fn insert(&mut self, at: usize, key: &[u8], value: V) -> (EntryChange, NodeSplit<V>) {
+        // The vector grows by a few slots, because doubling would leave more memory unused.
         if self.values.len() == self.values.capacity() {
             self.values.reserve_exact(NODE_GROWTH_SLOTS);
         }

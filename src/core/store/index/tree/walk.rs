@@ -33,6 +33,7 @@ impl<'a, V> Iterator for RangeIter<'a, V> {
 }
 
 impl<'a, V> RangeIter<'a, V> {
+    /// Advances to the next leaf in key order; `None` after the last one.
     fn next_leaf(&mut self) -> Option<&'a Leaf<V>> {
         // Climb to the lowest level that has a sibling left.
         let mut node = loop {
