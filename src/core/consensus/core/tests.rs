@@ -420,6 +420,17 @@ fn a_change_that_a_snapshot_has_overtaken_does_not_change_its_members() {
 }
 
 #[test]
+fn a_change_that_a_snapshot_has_overtaken_does_not_hold_back_the_applied_index() {
+    let (mut core, engine) = follower_of_removed_leader();
+    assert!(core.restore(store(20), 1));
+    work(&mut core, &engine);
+
+    core.step(append(21, 21, 21));
+    work(&mut core, &engine);
+    assert_eq!(core.node.raft.raft_log.applied(), 21);
+}
+
+#[test]
 fn a_new_sole_voter_answers_no_read_before_it_has_committed_in_its_term() {
     let (mut core, engine) = follower_of_removed_leader();
     core.on_changed(LogIndex(2), true);

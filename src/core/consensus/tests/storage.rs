@@ -124,3 +124,13 @@ fn a_forced_change_replaces_the_uncommitted_entries_in_a_new_term() {
         assert_eq!(replayed, changes);
     }
 }
+
+#[test]
+fn an_entry_that_overwrites_another_stays_in_memory_until_its_own_write() {
+    let mut log = log(100);
+    log.on_persisted(11, 11);
+    log.append(&[Entry { index: 10, term: 12, data: vec![1; 5 * MIB].into(), ..Entry::default() }]);
+
+    log.on_applied(10);
+    assert_eq!(first_in_memory(&log), Some(10));
+}
