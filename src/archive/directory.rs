@@ -104,7 +104,8 @@ impl DirectoryStorage {
     /// Creates the temporary file that becomes the object `name` when it is finished.
     fn create_partial_file(&self, name: &Name) -> io::Result<PartialFile<'_>> {
         let directory = self.path.join(&*name.timeline);
-        if !directory.exists() {
+        // A killed writer may have left the directory empty, with a name that is not synced.
+        if !fs::read_dir(&directory).is_ok_and(|mut entries| entries.next().is_some()) {
             // The pin fails if the archive's path now names a different directory.
             let _pin = self.pin_directory()?;
             synced::create_dir_all(&directory)?;

@@ -65,6 +65,12 @@ pub fn create_dir_all_with(
     let is_missing = |at: &&Path| !at.as_os_str().is_empty() && at.symlink_metadata().is_err();
     let missing: Vec<_> = path.ancestors().take_while(is_missing).collect();
     create(path)?;
+
+    // The operator or a killed process may have just made an empty directory, without a sync. Its
+    // parent may be on a file system that is read-only or refuses syncs, so errors are ignored.
+    if missing.is_empty() && path.read_dir().is_ok_and(|mut entries| entries.next().is_none()) {
+        sync_parent(path).ok();
+    }
     missing.into_iter().try_for_each(sync_parent)
 }
 

@@ -49,6 +49,17 @@ fn last_file(directory: &Path, extension: &str) -> Option<PathBuf> {
 }
 
 #[test]
+fn a_data_directory_that_the_operator_has_just_made_survives_a_power_cut() {
+    let member = Server::builder(Program::Kat).ready_when(READY);
+    let disk = disk_of(&member);
+    fs::create_dir(member.path("data")).unwrap();
+    put(&disk.member(&member).start(), "k", "acknowledged");
+
+    disk.cut_power();
+    assert!(member.path("data/member/log").is_dir());
+}
+
+#[test]
 fn a_stop_syncs_a_log_in_either_format() {
     let on_rocksdb = restored_member();
     // This directory keeps the log from moving to segments.

@@ -4,7 +4,7 @@ use std::fs;
 use std::process::Command;
 
 use super::commands::Migrate;
-use super::members::{serve, start_alone};
+use super::members::{serve, start, start_alone};
 use crate::support::power::{END, VolatileDisk};
 use crate::support::server::{Builder, Program};
 
@@ -72,6 +72,22 @@ fn each_step_of_a_takeover_and_of_the_way_back_is_synced_before_the_next() {
             &["create member/snap", "remove member/log", "remove member/back", END],
         ],
     );
+}
+
+#[test]
+fn the_log_that_makes_bitnamis_image_delete_the_data_does_not_come_back() {
+    let etcd = start(Program::Etcd, 1, |builder| builder.default_flag("--data-dir=volume/data"));
+    let member = etcd[0].setup().clone();
+    drop(etcd);
+    serve(&member, Program::Kat).terminate();
+    for name in ["volume/data/member_id", "volume/member_removal.log"] {
+        fs::write(member.path(name), "0").unwrap();
+    }
+
+    let disk = VolatileDisk::watching(&member.path(""), &["volume"]);
+    assert!(disk.run(&mut Migrate::back(&member).command));
+    disk.cut_power();
+    assert!(!member.path("volume/member_removal.log").exists());
 }
 
 #[test]
