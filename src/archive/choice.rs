@@ -55,6 +55,7 @@ impl RestoreTarget {
                 |name: &str| *timeline.name == *name || name.parse() == Ok(timeline.number());
             self.timeline.as_deref().is_none_or(has_name)
         };
+        // `all` has the oldest timeline first.
         let found: Vec<_> = all.iter().rev().filter(is_named).collect();
 
         let place = &archive.settings.location;
@@ -92,6 +93,7 @@ impl RestoreTarget {
         };
 
         let timelines = self.timelines(archive, all)?;
+        // A head is a timeline that no other one has replaced.
         let heads = unreplaced_timelines(&timelines);
         let could_have = |timeline: &&Timeline| match moment {
             // An idle cluster uploads nothing, so a current timeline also covers later times.
@@ -103,6 +105,7 @@ impl RestoreTarget {
             Moment::Revision(revision) => has_revision(timeline, revision),
         };
         let candidates: Vec<_> = timelines.iter().copied().filter(could_have).collect();
+        // Without a candidate, the newest head is tried, so that the error can name a timeline.
         let candidates = if candidates.is_empty() { &heads[..1] } else { &candidates };
         let timeline = require_single_timeline(archive, "have that point", candidates)?;
 
@@ -136,11 +139,14 @@ fn unreplaced_timelines<'a>(timelines: &[&'a Timeline]) -> Vec<&'a Timeline> {
     if heads.is_empty() { timelines[..1].to_vec() } else { heads }
 }
 
+/// Returns whether `new` continues `old`, and the cluster of `old` did not keep running.
 fn replaces_timeline(new: &Timeline, old: &Timeline) -> bool {
     let (Some(base), Some(tip)) = (new.complete_bases().next(), old.newest_upload()) else {
         return false;
     };
 
+    // The `index` of these markers is a timeline's number. `Outlived` says that the cluster of
+    // `old` still ran after that timeline had begun.
     if new.number() <= old.number()
         || old.markers_of_kind(ObjectKind::Outlived).any(|marker| marker.index == new.number())
     {
@@ -166,6 +172,7 @@ fn require_single_timeline<'a>(
     timelines: &[&'a Timeline],
 ) -> Result<&'a Timeline> {
     let line = |timeline: &&Timeline| {
+        // The lineage in the newest upload records how many keys the cluster had.
         let keys =
             timeline.newest_upload().and_then(|tip| archive.read_object(tip).ok()?.lineage?.keys);
         let keys = keys.map_or("an unknown number of".to_owned(), |keys| keys.to_string());
@@ -187,12 +194,14 @@ fn require_single_timeline<'a>(
     Err(Fault::Usage.error(format!("several timelines {why}"), fix))
 }
 
+/// Returns the newest state of a timeline, or fails if an object that it needs is missing.
 fn newest_restore_point(timeline: &Timeline) -> Result<RestorePoint<'_>> {
     let spans = timeline.restorable_spans();
     let tip = timeline.newest_upload().map_or(0, |tip| tip.name.to);
     let damaged = |what, fix: &str| Err::<_, Error>(Fault::Damaged.error(what, fix));
     match spans.last() {
         Some(span) if span.to_revision == tip => {
+            // The cluster may have reached later revisions, which no upload holds.
             let lost_until = Some(timeline.highest_known_revision()).filter(|known| *known > tip);
             Ok(RestorePoint { timeline, revision: tip, millis: None, is_exact: true, lost_until })
         }
@@ -223,6 +232,7 @@ pub(crate) fn restore_point_at_time<'a>(
 
     let revision = place.low;
     let is_exact = place.low == place.high;
+    // An inexact result is accepted only if the archive has the next revision.
     let is_gap = !is_exact
         && !timeline
             .objects_of_kind(ObjectKind::Changes)

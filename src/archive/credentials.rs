@@ -33,6 +33,7 @@ pub(crate) fn s3_builder_from_env(credentials: &Credentials) -> Result<AmazonS3B
     let names: std::collections::BTreeSet<_> =
         names.filter(|name| name.starts_with("AWS_")).collect();
 
+    // A variable whose name does not parse as a setting of `object_store` is ignored.
     let mut builder = AmazonS3Builder::new();
     for name in names {
         if let (Ok(key), Some(value)) =
@@ -133,6 +134,7 @@ fn find_profile_region(
 /// Refuses the values on which `object_store` would panic, or send a token without TLS.
 fn validate_aws_setting(key: Variable, value: &str) -> std::result::Result<(), &'static str> {
     let is_header = |text: &str| text.bytes().all(|byte| byte.is_ascii_graphic());
+    // A URL must have no credentials (`@`) and no fragment (`#`).
     let is_url = |text: &str, schemes: &[&str]| {
         let Ok(uri) = text.parse::<http::Uri>() else { return false };
         !text.contains(['@', '#'])
@@ -140,6 +142,7 @@ fn validate_aws_setting(key: Variable, value: &str) -> std::result::Result<(), &
             && url::Url::parse(text).is_ok()
     };
 
+    // `rule` completes the error message, which begins with the setting's name.
     let (is_valid, rule) = match key {
         Variable::Endpoint
         | Variable::S3Endpoint
@@ -189,6 +192,7 @@ fn parse_profile_settings(text: &str, profile: &str) -> BTreeMap<String, String>
         let depth = line.len() - line.trim_start().len();
         let line = line.trim();
         if let Some((section, _)) = line.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
+            // AWS's config file has `[profile NAME]` where the credentials file has `[NAME]`.
             let name = section.trim().trim_start_matches("profile ");
             is_wanted = kat_core::store::unquoted(name.trim()) == profile;
             parent = usize::MAX;
@@ -198,6 +202,7 @@ fn parse_profile_settings(text: &str, profile: &str) -> BTreeMap<String, String>
             && !line.starts_with(['#', ';'])
         {
             let name = name.trim_start_matches("export ").trim().to_ascii_lowercase();
+            // A comment after a value needs whitespace before it, so a value may contain `#`.
             let comment =
                 [" #", "\t#", " ;", "\t;"].iter().filter_map(|start| value.find(start)).min();
             let value = kat_core::store::unquoted(&value[..comment.unwrap_or(value.len())]);

@@ -151,6 +151,7 @@ impl ObjectMetadata {
             });
         }
 
+        // Kubernetes stores custom resources as JSON.
         let object: serde_json::Value = serde_json::from_slice(value).ok()?;
         let meta = object.get("metadata")?;
         Some(ObjectMetadata {
@@ -172,6 +173,7 @@ pub(crate) fn is_terminating(kv: &KeyValue) -> bool {
 pub(crate) fn is_recreated_by_controller(resource: &str, value: &[u8]) -> bool {
     let ObjectMetadata { owners, labels, .. } = ObjectMetadata::parse(value).unwrap_or_default();
     match resource {
+        // Events only report on other objects, and controllers write new ones.
         "events" => true,
         "endpointslices" | "services/endpoints" => {
             labels.iter().any(|(name, value)| DERIVED_ENDPOINT_LABELS.contains(&(name, value)))
@@ -179,6 +181,7 @@ pub(crate) fn is_recreated_by_controller(resource: &str, value: &[u8]) -> bool {
         "pods" => {
             let mut controllers = owners.iter().filter(|owner| owner.controller);
             controllers.any(|owner| match (&*owner.api_version, &*owner.kind) {
+                // A job does not replace a pod that has finished.
                 ("batch/v1", "Job") => {
                     !matches!(pod_phase(value).as_deref(), Some("Succeeded" | "Failed"))
                 }

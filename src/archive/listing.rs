@@ -36,7 +36,10 @@ impl Archive {
     /// Fails if the directory or the bucket cannot be listed.
     pub fn list(&self, reach: ListingDepth) -> Result<Vec<Timeline>> {
         let mut bases = Vec::new();
+        // For each timeline with skipped changes: the revision after which the listing has all
+        // changes with keys.
         let mut floors = BTreeMap::<Arc<str>, i64>::new();
+        // The storage calls this after a page, and may omit the names up to the returned one.
         let mut skip = |page: &[Entry]| {
             let names = page.iter().map(|entry| &entry.name).filter(|name| !name.is_marker());
             bases.extend(names.filter(|name| name.kind == ObjectKind::Base).cloned());
@@ -55,6 +58,8 @@ impl Archive {
                 Some([before, base]) if *from < before.to => {
                     (format!("{:012}", before.to), base.to)
                 }
+                // The page ends in changes without revisions. `~` sorts after each raft index, so
+                // the rest of those at this revision are skipped.
                 _ if from > to && first.from == *from => (format!("{from:012}-{to:012}-~"), 0),
                 _ => return None,
             };

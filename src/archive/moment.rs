@@ -29,6 +29,7 @@ impl Moment {
         Moment::parse_at(text, &ZonedDateTime::now())
     }
 
+    /// Parses like `parse`, with `now` as the current time and the local time zone.
     pub(crate) fn parse_at(text: &str, now: &ZonedDateTime) -> Result<Moment, String> {
         let text = text.trim();
         if let Ok(revision @ 1..) = text.parse() {
@@ -38,6 +39,7 @@ impl Moment {
             return Ok(Moment::Time((now.timestamp().as_millisecond() - age).max(0)));
         }
 
+        // A `Timestamp` needs an offset, so a final ` UTC` becomes `Z`.
         let with_offset =
             text.strip_suffix(" UTC").map_or(text.to_owned(), |time| format!("{time}Z"));
         if let Ok(time) = with_offset.parse::<Timestamp>() {
@@ -73,6 +75,7 @@ fn parse_local_time(text: &str, now: &ZonedDateTime) -> Option<DateTime> {
     }
 
     let in_year = |year: i16| format!("{year}-{text}").parse::<DateTime>().ok();
+    // A date without a year is the latest such date that is not in the future.
     let without_year = || {
         let this_year = in_year(now.year()).filter(|time| time.date() <= now.date());
         this_year.or_else(|| in_year(now.year() - 1))
@@ -81,6 +84,7 @@ fn parse_local_time(text: &str, now: &ZonedDateTime) -> Option<DateTime> {
         if clock != Some(text) {
             return None;
         }
+        // The parser needs two digits for the hour, which `9:30` lacks.
         let time = text.parse::<Time>().or_else(|_| format!("0{text}").parse()).ok()?;
         Some(now.date().to_datetime(time))
     };

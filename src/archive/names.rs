@@ -104,6 +104,7 @@ impl Name {
         let is_damage = file.starts_with(DAMAGE_MARKER_PREFIX);
         let file = file.trim_start_matches(DAMAGE_MARKER_PREFIX);
 
+        // `Z` ends the time, and only the suffix follows it.
         let mut parts = file.split_inclusive('Z').next()?.split('-');
         let word = parts.next()?;
         let (kind, _) = OBJECT_KIND_NAMES.into_iter().find(|(_, name)| *name == word)?;
@@ -111,6 +112,7 @@ impl Name {
             || parts.next()?.parse().ok().filter(|number| (1..REVISION_MAX).contains(number));
         let from = if kind == ObjectKind::Changes { Some(revision()?) } else { None };
         let to = revision()?;
+        // Only changes have a first revision. Other kinds get an empty range.
         let from = from.unwrap_or(to + 1);
 
         let index = parts.next()?.parse().ok()?;

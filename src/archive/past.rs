@@ -91,9 +91,11 @@ pub(crate) fn scan_store(
     revision: i64,
     visit: &mut dyn FnMut(KeyValue) -> Result<()>,
 ) -> Result<bool> {
+    // In etcd's API, a range end of one zero byte means that there is no upper bound.
     let range_end = range.to.clone().unwrap_or(all_keys_range().from);
     let request =
         RangeRequest { key: range.from.clone(), range_end, revision, ..RangeRequest::default() };
+    // The keys are read in chunks of about 1 MiB.
     let Ok(mut pages) = reader.range_stream(&request, 1 << 20) else { return Ok(false) };
     loop {
         match pages.next_piece() {
@@ -172,6 +174,8 @@ impl HistoryReader {
         reach: ListingDepth,
         is_needed: bool,
     ) -> Result<Option<Rc<ArchiveListing>>> {
+        // An impatient query accepts missing revisions, but without a member the archive is the
+        // only source.
         let is_needed = (is_needed && !self.is_impatient.get()) || self.replica.is_none();
         let Some(open) = &self.open else { return Ok(None) };
         // An archive that has failed once is tried again only if the query needs it.
@@ -189,6 +193,7 @@ impl HistoryReader {
             {
                 reach
             }
+            // The cached listing has skipped no changes with keys.
             (Some((_, None | Some(0))), _) => return Ok(known),
             (Some((_, Some(after))), ListingDepth::Revision(at)) if at > after => return Ok(known),
             (Some((own, _)), ListingDepth::Time(time))
@@ -196,6 +201,7 @@ impl HistoryReader {
             {
                 return Ok(known);
             }
+            // The cached listing does not go back far enough.
             _ => ListingDepth::All,
         };
 
@@ -245,6 +251,8 @@ impl HistoryReader {
         // Revision 1 is the empty store.
         let first = first.max(2);
         let mut gaps = Vec::new();
+        // `lost` is the highest revision that the member has failed to read, and `bad` has the
+        // marked objects that the archive has failed to read.
         let mut lost = 0;
         let mut bad = BTreeSet::new();
         while next >= first {
@@ -360,6 +368,7 @@ impl HistoryReader {
             };
 
             for revision in found.into_iter().rev() {
+                // A time of 0 means that the revision has no timestamp.
                 let time = Some(revision.millis).filter(|millis| *millis != 0);
                 if visit(revision, time).is_break() {
                     return Ok(ControlFlow::Break(()));
@@ -388,6 +397,7 @@ impl HistoryReader {
 
         let now = listed.map_or_else(now_millis, |listed| listed.archive.host.unix_millis());
         let mut place = times::estimate_revision_at(stamps, time, now);
+        // The member may have revisions after the last timestamp, so it covers any time up to now.
         if place.fit == TimePosition::After
             && self.replica.is_some()
             && time <= now + CLOCK_TOLERANCE_MILLIS
@@ -415,6 +425,7 @@ impl HistoryReader {
         let shown = show_time(time);
         let next = place.low + 1;
         let is_exact = place.low == place.high;
+        // An inexact result is accepted only if the next revision is not in a gap.
         let has_next = || {
             let gaps =
                 self.visit_revisions_newest_first(&all_keys_range(), (next, next), &mut |_, _| {
@@ -443,6 +454,7 @@ impl HistoryReader {
         if why.fault != Fault::NotCovered {
             return why;
         }
+        // The listing is optional (`false`), because it only improves the error message.
         let Ok(Some(listed)) = self.listing_back_to(ListingDepth::All, false) else { return why };
 
         let has_moment = |timeline: &&Timeline| match moment {
@@ -483,6 +495,7 @@ impl HistoryReader {
                     self.check_not_cancelled()
                 }
             };
+            // The scan returns false if the revision is compacted.
             if scan_store(replica.reader(), range, revision, &mut take)? {
                 return Ok(state.keys);
             }
@@ -508,6 +521,7 @@ impl HistoryReader {
         replay.scan_base(&mut |bucket, key, value| {
             if bucket == b"key" && is_wanted(&KeyAndLease::decode(value)?.key) {
                 let kv = KeyValue::decode(value)?;
+                // A tombstone's key has one byte more, and version 0 makes `apply_change` delete.
                 let version = if key.len() > REVISION_KEY_BYTES { 0 } else { kv.version };
                 state.apply_change(&KeyValue { version, ..kv })?;
             }
@@ -543,6 +557,7 @@ impl HistoryReader {
                 }
                 read += 1;
             }
+            // A failed read, as of a compacted revision, has ended the loop early.
             if read == names.len() {
                 return Ok(state.keys);
             }
@@ -587,6 +602,7 @@ fn visit_archived_revisions(
             object.revisions.into_iter().filter(|found| (first..=*next).contains(&found.revision));
         flow = inside.rev().try_for_each(|mut revision| {
             revision.keys.retain(|kv| range.holds(&kv.key));
+            // The object's time is an upper bound for a revision without a timestamp.
             let time = if revision.millis == 0 { name.time } else { revision.millis };
             visit(revision, Some(time))
         });
@@ -604,7 +620,9 @@ struct CollectedKeys {
 }
 
 impl CollectedKeys {
+    /// Stores a key-value, or deletes its key if its version is 0. Fails above the memory limit.
     fn apply_change(&mut self, kv: &KeyValue) -> Result<()> {
+        // 200 bytes are an estimate of a map entry's own memory.
         let weight = |kv: &KeyValue| 200 + kv.key.len() + kv.value.len();
         self.bytes -= self.keys.remove(&kv.key).as_ref().map_or(0, weight);
         if kv.version != 0 {
@@ -615,6 +633,7 @@ impl CollectedKeys {
             self.keys.insert(key.clone(), KeyValue { key, value, ..*kv });
         }
 
+        // Under a memory limit, one state may use a sixteenth of it.
         let limit = budget::limit()
             .map_or(usize::MAX, |memory| usize::try_from(memory / 16).unwrap_or(usize::MAX));
         let limit = limit.min(PAST_STATE_BYTES_MAX);

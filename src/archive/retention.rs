@@ -29,10 +29,12 @@ pub(crate) fn expired_objects(timeline: &Timeline, retention: i64, now: i64) -> 
     names
 }
 
+/// Returns the newest complete, intact base that is at least `wanted` milliseconds old.
 fn newest_base_older_than(timeline: &Timeline, wanted: i64, now: i64) -> Option<&Entry> {
     let mut earliest = now;
     let mut age = 0;
     let mut longest = 0;
+    // The revision and index of the last visited object that is not a verification.
     let mut later = None;
     timeline.entries.iter().rev().find(|entry| {
         let Name { to, index, kind, .. } = entry.name;

@@ -63,6 +63,7 @@ impl BaseSnapshotSchedule {
         let after =
             own.objects_of_kind(ObjectKind::Changes).filter(|entry| entry.name.to > base.name.to);
         let is_future = base.name.time > host.unix_millis() + CLOCK_SKEW_MILLIS_MAX;
+        // A time in the future is from a wrong clock, so the base counts as old.
         let millis = if is_future { 0 } else { base.name.time };
         BaseSnapshotSchedule {
             newest: Some(NewestBase { name: base.name.clone(), millis, uptime: host.now() }),
@@ -102,6 +103,7 @@ impl BaseSnapshotSchedule {
     ) -> bool {
         let is_due =
             self.newest.as_ref().is_none_or(|NewestBase { name: base, millis, uptime }| {
+                // The age by the wall clock, which may also have been set back.
                 let by_day = Duration::from_millis(host.unix_millis().abs_diff(*millis));
                 let is_old =
                     by_day.max(host.now().saturating_sub(*uptime)) > BASE_SNAPSHOT_INTERVAL;
@@ -112,7 +114,9 @@ impl BaseSnapshotSchedule {
                     || failed_checks
                         .any(|check| check.name.index == base.index && check.name > *base)
             });
+        // `bytes` counts the changes that were uploaded since the newest base.
         let is_large = self.bytes > (2 * store_bytes).max(EARLY_BASE_CHANGED_BYTES_MIN);
+        // A timeline is not whole if its newest revision cannot be restored.
         if !(is_due || is_large || self.is_demanded || !own.is_whole()) {
             self.failure = None;
             return false;
@@ -130,12 +134,14 @@ impl BaseSnapshotSchedule {
         true
     }
 
+    /// Records the result of a base upload, and schedules a retry if it has failed.
     pub(crate) fn on_upload_ended(
         &mut self,
         failure: Option<&Error>,
         now: Duration,
         took: Duration,
     ) {
+        // True unless the previous upload has failed too.
         let is_first = std::mem::replace(&mut self.failure, failure.cloned()).is_none();
         if failure.is_some() {
             // Short attempts take at most a fifth of the time.
@@ -147,6 +153,7 @@ impl BaseSnapshotSchedule {
             };
             self.not_before = now + pause;
             self.is_demanded = true;
+            // The retry counts the same unreadable base again, so this attempt's count is undone.
             self.wasted = self.wasted.saturating_sub(1);
         }
     }

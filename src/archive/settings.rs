@@ -73,6 +73,7 @@ impl Settings {
             }
         };
 
+        // This prefix begins a secret key of `age`, which must not be shown as a path.
         if key.contains("AGE-SECRET-KEY-") {
             return Err("the key file is set to a key: put the key into a file".to_owned());
         }
@@ -131,6 +132,7 @@ impl FromStr for Location {
         const LOCATION_FORMS_HINT: &str =
             "the archive must be s3://BUCKET/PREFIX, a directory, or local";
 
+        // A colon after a slash is a part of a path.
         let scheme = text.split_once(':').filter(|(scheme, _)| !scheme.contains('/'));
         let Some((scheme, rest)) = scheme else {
             return match text {
@@ -139,6 +141,7 @@ impl FromStr for Location {
                 _ if !text.contains('/') || text.contains('\0') => {
                     Err(format!("{LOCATION_FORMS_HINT}; a relative directory begins with ./"))
                 }
+                // Collecting the components removes repeated and trailing slashes.
                 _ => Ok(Location::Directory(Path::new(text).components().collect())),
             };
         };

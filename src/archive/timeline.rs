@@ -81,9 +81,11 @@ impl Timeline {
         entries.sort_unstable();
         entries.dedup();
 
+        // Entries sort by timeline first, so each pass splits the last timeline off the end.
         let mut all = Vec::new();
         while let Some(name) = entries.last().map(|last| Arc::clone(&last.name.timeline)) {
             let mut own = match entries.partition_point(|entry| entry.name.timeline < name) {
+                // `split_off(0)` would copy all entries.
                 0 => std::mem::take(&mut entries),
                 at => entries.split_off(at),
             };
@@ -94,6 +96,7 @@ impl Timeline {
             all.push(Timeline { entries: SortedObjectSet::from_sorted(own), ..timeline });
         }
 
+        // As text, the names sort by number only up to four digits.
         all.sort_by_key(|timeline| {
             (parse_timeline_name(&timeline.name), Arc::clone(&timeline.name))
         });
@@ -204,12 +207,14 @@ impl Timeline {
     /// Returns the spans that need no `damaged` object, and whether later changes could extend the
     /// last span.
     fn spans_without<'a>(&'a self, damaged: impl Iterator<Item = &'a Name>) -> (Vec<Span>, bool) {
+        // A base counts only with its state object, which is written last.
         let is_data = |name: &&Name| match name.kind {
             ObjectKind::Changes => true,
             ObjectKind::Base => self.find_object(&name.with_kind(ObjectKind::State)).is_some(),
             _ => false,
         };
         let names = self.entries.iter().map(|entry| &entry.name);
+        // The listing may have skipped changes before `listed_after`.
         let names = names.filter(|name| name.to >= self.listed_after.unwrap_or(0));
         let mut names: Vec<_> = names.filter(is_data).collect();
         names.extend(damaged);
@@ -245,6 +250,7 @@ impl Timeline {
             // An object that does not extend a span yet is covered by a later one that will.
             let joins = |span: &Span| name.from <= span.to_revision + 1;
             let Some(first) = spans[closed..].iter().position(joins) else { continue };
+            // The oldest span that the object extends absorbs the later ones.
             spans.truncate(closed + first + 1);
             let span = &mut spans[closed + first];
             span.to_revision = name.to;
@@ -295,12 +301,14 @@ impl Timeline {
         self.objects_of_kind(ObjectKind::Files).next().is_some()
     }
 
+    /// Returns the summary that the archive's status shows, derived from the listing alone.
     pub fn summary(&self) -> Summary {
         let check = |name: &Name| VerificationResult {
             millis: name.time,
             revision: name.to,
             passed: name.kind == ObjectKind::Verified,
         };
+        // Two consecutive uploads show a clock step if the time falls by more than the tolerance.
         let step = |(before, name): (&Name, &Name)| {
             let step =
                 ClockStep { revision: name.to, from_millis: before.time, to_millis: name.time };

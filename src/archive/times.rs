@@ -95,8 +95,11 @@ pub(crate) fn collect_timestamps(
     time: i64,
 ) -> Result<Vec<RevisionTimestamp>> {
     let mut stamps = Vec::new();
+    // `undated` has the uploads whose times are ignored. `before` is the time of the last accepted
+    // upload that is not after `time`.
     let mut undated = Vec::new();
     let mut before = i64::MIN;
+    // Each read of an upload takes one item of this range, which limits the reads.
     let mut reads = 0..MISDATED_UPLOAD_READS_MAX;
     for name in timeline.upload_names() {
         // A machine may boot with an old clock, which matters only if clients write meanwhile. A
@@ -123,6 +126,7 @@ pub(crate) fn collect_timestamps(
                 name.contains_revision(*revision) || name.contains_revision(revision + 1)
             })
     };
+    // `undated` is sorted, because `upload_names` is.
     let is_dated = |name: &Name| undated.binary_search(&name).is_err();
     let changes = timeline.objects_of_kind(ObjectKind::Changes);
     for entry in changes.filter(|entry| is_near(&entry.name) && is_dated(&entry.name)) {
@@ -160,6 +164,7 @@ pub(crate) fn estimate_revision_at(
 ) -> RevisionEstimate {
     stamps.sort_unstable();
     let newest = stamps.last().map_or(0, |last| last.revision);
+    // If no timestamp is at or before `time`, the time precedes the timeline.
     let Some(last_early) = stamps.iter().rposition(|stamp| stamp.millis <= time) else {
         let high =
             stamps.first().map_or(i64::MAX, |first| first.revision - i64::from(!first.is_upload));
@@ -203,17 +208,20 @@ pub(crate) fn estimate_revision_at(
     let ahead = next
         .and_then(|next| later.rfind(|stamp| stamp.millis < next.millis - CLOCK_TOLERANCE_MILLIS));
 
+    // A write after `time` excludes its own revision. An upload after it does not.
     let high = next.map_or(newest, |next| next.revision - i64::from(!next.is_upload));
     let fit = match (behind, ahead, next) {
         (None, None, Some(_)) => TimePosition::Inside,
         (None, None, None) if last.millis == time => TimePosition::Inside,
         (None, None, None) => TimePosition::After,
         _ => {
+            // A final timestamp after `time` ensures that at least one pair encloses it.
             let end = RevisionTimestamp { millis: now.max(time + 1), ..present };
             TimePosition::Ambiguous(pairs_enclosing_time(&[stamps, &[end]].concat(), time))
         }
     };
 
+    // The skipped leading revisions have no usable time, so any of them may be the one.
     let is_open = start > 0 && matches!(fit, TimePosition::Ambiguous(_));
     let low = if is_open { 1 } else { behind.unwrap_or(&last).revision };
     RevisionEstimate { low, high: ahead.map_or(high, |ahead| ahead.revision.max(high)), fit }

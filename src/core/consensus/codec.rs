@@ -18,7 +18,9 @@ pub(super) fn encode_entry(entry: &eraftpb::Entry, out: &mut Vec<u8>) {
     entry_from_raft(entry).encode(out).expect("a vector grows");
 }
 
+/// Converts an entry of the `raft` crate to the form for the disk and for peers.
 pub(super) fn entry_from_raft(entry: &eraftpb::Entry) -> peer::Entry {
+    // A membership change of stock etcd keeps its original bytes in the context, after the tag.
     if entry.context.first() == Some(&CONF_CHANGE_TAG) {
         return peer::Entry {
             r#type: peer::EntryType::ConfChange.into(),
@@ -43,8 +45,10 @@ pub(super) fn entry_from_raft(entry: &eraftpb::Entry) -> peer::Entry {
     }
 }
 
+/// Converts an entry from the disk or a peer for the `raft` crate. Fails if it is malformed.
 pub(super) fn entry_to_raft(entry: peer::Entry) -> Result<eraftpb::Entry, String> {
     use eraftpb::EntryType::{EntryConfChangeV2, EntryNormal};
+    // The tag exists only in memory: `entry_from_raft` would take this for a change of stock etcd.
     if entry.context.first() == Some(&CONF_CHANGE_TAG) {
         return Err("an entry with a bad context".to_owned());
     }
@@ -55,6 +59,7 @@ pub(super) fn entry_to_raft(entry: peer::Entry) -> Result<eraftpb::Entry, String
         Ok(peer::EntryType::ConfChangeV2) => {
             (EntryConfChangeV2, Change::decode(&entry.data)?.encode().into(), entry.context)
         }
+        // Stock etcd's form. The new context keeps the original bytes for `entry_from_raft`.
         Ok(peer::EntryType::ConfChange) => {
             let (change, context) = Change::decode_etcd_conf_change(&entry.data)?;
             (EntryConfChangeV2, change.encode().into(), context.into())
@@ -112,6 +117,7 @@ const MESSAGE_TYPE_PAIRS: &[(eraftpb::MessageType, peer::MessageType)] = {
     ]
 };
 
+/// Converts a message of the `raft` crate for a peer. A snapshot keeps only its metadata.
 pub(super) fn message_from_raft(message: eraftpb::Message) -> peer::Message {
     let kind = MESSAGE_TYPE_PAIRS.iter().find(|(theirs, _)| *theirs == message.msg_type);
     let (_, kind) = kind.expect("the table names every kind of message");
@@ -245,6 +251,7 @@ fn check_append(message: &peer::Message) -> Result<(), String> {
 
     for entry in &message.entries {
         let is_next = index.checked_add(1) == Some(entry.index);
+        // Terms never fall along a log, and none is above the sender's term.
         let has_valid_term = (term..=message.term).contains(&entry.term);
         if !is_next || !has_valid_term {
             return Err(format!("entry {} of term {} after {index}", entry.index, entry.term));

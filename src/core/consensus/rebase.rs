@@ -41,6 +41,7 @@ pub(crate) fn build_rebase_batch(
     Term(term): Term,
     generation: u64,
 ) -> Result<Batch, RaftLogError> {
+    // The cut is the position just before the log's first entry.
     let (cut, cut_term) = read_meta_pair(engine, b"cut")?;
     let mut hard_state = read_hard_state(engine)?;
     if index < cut {
@@ -57,6 +58,7 @@ pub(crate) fn build_rebase_batch(
     };
 
     let mut batch = Batch::default();
+    // A log without the store's last entry is emptied, as after a snapshot.
     if own_term != Some(term) {
         if index <= hard_state.commit.max(cut) {
             return Err(RaftLogError(format!("its committed entry {index} is not of term {term}")));
@@ -65,6 +67,7 @@ pub(crate) fn build_rebase_batch(
         batch.put(META_FAMILY, b"cut", &encode_u64_pair(index, term));
     }
 
+    // A vote is valid only in its own term; 0 means no vote.
     if hard_state.term < term {
         hard_state.term = term;
         hard_state.vote = 0;

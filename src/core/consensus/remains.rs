@@ -19,6 +19,7 @@ pub(crate) fn replay_salvaged_entries(
     mut is_sole_voter: bool,
     visit: &mut dyn FnMut(CommittedEntry) -> bool,
 ) {
+    // Without a readable hard state, no entry is known to be committed.
     let commit = read_hard_state(writes).map_or(0, |state| state.commit);
     let mut next = applied.0 + 1;
     writes.scan(ENTRIES_FAMILY, &next.to_be_bytes(), None, &mut |key, value| {

@@ -105,6 +105,7 @@ impl StoreFlushPoints {
     ) -> Option<LogPosition> {
         let ((last, _), _) = *self.places.back()?;
         let is_behind = slowest.is_some_and(|slowest| slowest < last);
+        // The larger limit applies from the start of a snapshot until no member lags.
         self.catches_up = sends_store || (self.catches_up && is_behind);
         let bytes_max =
             if self.catches_up { CATCH_UP_LOG_BYTES_MAX } else { RETAINED_LOG_BYTES_MAX };
@@ -114,10 +115,13 @@ impl StoreFlushPoints {
         let is_large = |bytes: u64| free == 0 || appended.saturating_sub(bytes) > bytes_max;
         let is_due =
             last.saturating_sub(cut) > self.retention.cut_after || is_large(self.cut_bytes);
+        // Without other members no entry is kept for them, so a truncation is always due.
         if slowest.is_some() && !is_due {
             return None;
         }
 
+        // `needed` is the highest index that may be cut: the slowest member has it, and
+        // `retention.entries` entries follow it.
         let kept = last.saturating_sub(self.retention.entries);
         let needed = slowest.map_or(last, |slowest| slowest.min(kept));
         let newest = self.places.len() - 1;

@@ -54,6 +54,7 @@ pub(crate) fn import_etcd_entries<E>(
     batch.put(META_FAMILY, b"identity", &encode_u64_pair(identity.cluster.0, identity.member.0));
     let (LogIndex(cut_index), Term(cut_term)) = cut;
     batch.put(META_FAMILY, b"cut", &encode_u64_pair(cut_index, cut_term));
+    // The count of the member's starts begins at 0, as in a new log.
     batch.put(META_FAMILY, b"boot", &0u64.to_be_bytes());
     batch.put(META_FAMILY, b"hard_state", &hard_state.encode_to_vec());
     engine.write_synced(batch);
@@ -71,6 +72,7 @@ pub(crate) fn export_entries_for_etcd<E: From<RaftLogError>>(
     mut visit: impl FnMut(peer::Entry) -> Result<(), E>,
 ) -> Result<peer::HardState, E> {
     let mut last = after.0;
+    // The scan's callback cannot return an error, so it leaves the error here.
     let mut outcome = Ok(());
     engine.scan(ENTRIES_FAMILY, &(last + 1).to_be_bytes(), None, &mut |key, row| {
         last += 1;

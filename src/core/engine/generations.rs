@@ -171,6 +171,8 @@ impl Generations for RocksGenerations {
         let mut opened = self.opened.lock();
         let directory = self.directory(generation);
         let failed = |why| Damage::Io(format!("{}: {why}", directory.display()));
+        // A rescue copy is saved when a running store loses a file. It replaces a damaged store,
+        // and is obsolete beside an intact one.
         if self.needs_rescue_copy(generation) {
             saved::restore_rescue_copy(&directory).map_err(failed)?;
         }
@@ -181,6 +183,7 @@ impl Generations for RocksGenerations {
         let synced = sync_directory(&self.parent);
         synced.map_err(|why| Damage::Io(format!("{}: {why}", self.parent.display())))?;
 
+        // The weak reference shows `remove_closed` whether the engine is still open.
         opened.insert(generation, Arc::downgrade(&engine));
         Ok(engine)
     }
@@ -222,6 +225,7 @@ impl Generations for RocksGenerations {
     fn keep_copy(&self, generation: u64, name: &str) -> io::Result<()> {
         let engine = self.opened.lock().get(&generation).and_then(Weak::upgrade);
         let kept = self.parent.join(name);
+        // The copy has the layout of a data directory, so it repeats the parent's name.
         let parent = kept.join(self.parent.file_name().unwrap_or_default());
         let new = parent.join("new");
         let copy = parent.join(self.name);
@@ -233,6 +237,7 @@ impl Generations for RocksGenerations {
 
         saved::remove_directory(&copy)?;
         pinned::rename(new, copy)?;
+        // Each of these directories may have a new entry, which must survive a power cut.
         for directory in [&parent, &kept, &self.parent] {
             sync_directory(directory)?;
         }

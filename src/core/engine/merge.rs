@@ -74,6 +74,7 @@ fn find_run_in_level(level: &[SstFile], levels: &[&[SstFile]]) -> Option<SstFile
                 deletions: 0,
             });
         }
+        // The run overlaps too much. The search skips a sixteenth of it, at least one file.
         from += run.start + run.len() / MERGE_FILES_MIN;
     }
 }

@@ -87,6 +87,7 @@ impl CacheMissDetector {
             let ((), is_slow) = self.time_read(|| read(key));
             is_slow
         };
+        // If the whole sample is fast, the rows count as cached.
         let Some(first_slow) = keys.iter().take(PREFETCH_SAMPLE_ROWS).position(is_slow) else {
             return;
         };
@@ -103,6 +104,7 @@ impl CacheMissDetector {
             .min(budget::scaled(PARALLEL_READS_MAX))
             .max(PARALLEL_READS_MIN);
         thread::scope(|scope| {
+            // The range begins at 1, because this thread is a reader too.
             for _ in 1..rest.len().min(readers) {
                 // If a thread cannot be started, the other threads do its work.
                 Builder::new().name("kat-prefetch".to_owned()).spawn_scoped(scope, work).ok();

@@ -82,6 +82,7 @@ pub(super) fn family_descriptors(
     })
 }
 
+/// Returns the database-wide options. `wal` says whether the engine has a write-ahead log.
 pub(super) fn db_options(directory: &Path, wal: bool) -> Result<rocksdb::Options, Error> {
     // The crate has no setters for these two options. With fallocate, a compaction would allocate
     // as much space as it reads, even if all those rows are deleted.
@@ -98,6 +99,7 @@ pub(super) fn db_options(directory: &Path, wal: bool) -> Result<rocksdb::Options
     options.create_missing_column_families(true);
     options.set_paranoid_checks(true);
     options.set_use_adaptive_mutex(false);
+    // Without a write-ahead log, only a joint flush keeps the families consistent after a crash.
     options.set_atomic_flush(!wal);
 
     // Torn writes were already removed by `wal.rs`, which relies on log files not being recycled.
@@ -115,6 +117,7 @@ pub(super) fn db_options(directory: &Path, wal: bool) -> Result<rocksdb::Options
     options.set_max_background_jobs(2);
     options.set_allow_concurrent_memtable_write(false);
 
+    // These options keep RocksDB's own text log, the file `LOG`, small.
     options.set_stats_dump_period_sec(0);
     options.set_keep_log_file_num(2);
     options.set_max_log_file_size(1 << 20);
@@ -122,9 +125,11 @@ pub(super) fn db_options(directory: &Path, wal: bool) -> Result<rocksdb::Options
     Ok(options)
 }
 
+/// Returns one column family's options. `wal` says whether the engine has a write-ahead log.
 fn family_options(family: &str, wal: bool) -> rocksdb::Options {
     let mut options = rocksdb::Options::default();
     let mut blocks = BlockBasedOptions::default();
+    // A store keeps its large values in the default family.
     if family == DEFAULT_FAMILY {
         options.set_max_bytes_for_level_multiplier(VALUES_LEVEL_MULTIPLIER);
         // The tombstones of a purge span all keys, so without a filter a read would try each level.

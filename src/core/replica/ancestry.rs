@@ -33,11 +33,14 @@ pub struct Witness {
 }
 
 impl Witness {
+    /// Computes the checksums of a store's writes up to `revision`; `None` if a read fails.
     fn from_store(reader: &Reader, revision: i64) -> Option<Witness> {
+        // This store lacks the revision, so it reports the checksum of no writes.
         if reader.revision() < revision {
             return Some(Witness { writes: Some(0), keys: BTreeSet::new() });
         }
 
+        // A compacted revision cannot be read, so the keys come from the oldest one that can.
         let at = RangeRequest {
             revision: revision.max(reader.compact_revision()),
             ..RangeRequest::default()
@@ -62,6 +65,7 @@ impl Witness {
             keys.insert((kv.mod_revision, crc32c(&kv.encode_to_vec())));
         }
 
+        // The ignored flag says whether the write is a deletion.
         let add = |sum, (_, kv): &(bool, KeyValue)| crc32c_append(sum, &kv.encode_to_vec());
         let writes = writes_at_revision(reader, revision).map(|writes| writes.iter().fold(0, add));
         Some(Witness { writes, keys })

@@ -133,10 +133,12 @@ impl Applier {
     /// Applies entries in order, completes the waiting calls, and publishes watch events. Entries
     /// that a snapshot already covers are skipped.
     pub fn turn(&mut self, entries: Vec<CommittedEntry>) {
+        // An entry may raise the store's format, which is compared again after the loop.
         let format = self.shared.reader.format();
 
         for entry in entries {
             if entry.index > self.shared.progress.applied_index() {
+                // The meter collects the CPU time, which is then charged to the proposers.
                 self.shared.write_meter.clone().run(|| self.apply_entry(&entry));
             }
 
@@ -155,6 +157,7 @@ impl Applier {
     /// Deletes one batch of compacted rows from disk, if one is due. Returns the time until the
     /// next batch; `None` if no compacted rows are left.
     pub fn maybe_purge(&mut self) -> Option<Duration> {
+        // The compactor returns true after the last batch of a purge.
         if self.purge_meter.run(|| self.compactor.maybe_purge(&mut self.store, &self.shared)) {
             self.shared.progress.notify_all();
             if self.shared.reader.free_bytes() < AMPLE_FREE_DISK_BYTES {
@@ -163,6 +166,7 @@ impl Applier {
             }
         }
 
+        // These callers wait for the reported database size to be reset after a defragmentation.
         let settling = std::mem::take(&mut *self.shared.settling.lock());
         if !settling.is_empty() {
             self.store.settle();
@@ -210,6 +214,7 @@ impl Applier {
         self.unflushed >= threshold
     }
 
+    /// Applies one entry to the store, passes on its effects, and answers the waiting callers.
     fn apply_entry(&mut self, entry: &CommittedEntry) {
         let shared = &self.shared;
         let began = shared.now();
@@ -246,6 +251,7 @@ impl Applier {
         if !applied.tokens.is_empty() {
             shared.tokens.apply_token_changes(applied.tokens, now);
         }
+        // `reduced` names the users who may have lost permissions.
         if !applied.reduced.is_empty() {
             // Before any later event is published, and before the change is answered.
             shared.watchers.recheck(&applied.reduced);
@@ -255,6 +261,7 @@ impl Applier {
             let is_done = applied.membership.is_some();
             shared.inbox.push_input(Input::Changed(entry.index, is_done));
         }
+        // Tasks in `wait_until` check their conditions again only when they are notified.
         if applied.membership.is_some() || applied.compacted {
             shared.progress.notify_all();
         }
@@ -291,10 +298,12 @@ impl Applier {
     /// Charges the CPU time since the previous entry to the connections that proposed this entry.
     fn charge_cpu_to_proposers(&mut self, answers: &[CommandOutcome]) {
         let shared = &self.shared;
+        // If another member proposed the compaction, no connection here pays for its purge.
         if answers.iter().any(is_compaction) {
             self.purge_meter = Meter::default();
         }
 
+        // `nanos` is a function from a command's cost to its part of the CPU time.
         let nanos =
             shared.write_meter.divide_cpu_by_cost(&self.costs, shared.reader.member_count());
         let ours = answers.iter().zip(&self.costs).filter_map(|(answer, cost)| {
@@ -308,6 +317,7 @@ impl Applier {
         });
     }
 
+    /// Logs etcd's warning for a slow entry, with the key prefix and user of its costliest command.
     fn log_slow_apply(&self, entry: &CommittedEntry, applied: &AppliedEntry, took: Duration) {
         let count = applied.answers.len();
         let bytes = uncompressed_entry_len(&entry.data);
@@ -331,6 +341,7 @@ impl Applier {
         self.shared.counters.slow_applies.inc();
     }
 
+    /// Adds the operations and lease changes of an applied entry to the metrics.
     fn update_counters(&self, applied: &AppliedEntry) {
         let counters = &self.shared.counters;
 
@@ -342,6 +353,7 @@ impl Applier {
                     deleted += response.deleted.unsigned_abs();
                 }
                 Ok(Reply::Txn(txn)) => {
+                    // As in etcd, only a txn that has run more than one operation counts as a txn.
                     let done = TxnOpCounts::from_response(txn);
                     counters.ranges.inc_by(done.ranges);
                     counters.deletes.inc_by(done.deletes);

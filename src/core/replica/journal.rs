@@ -126,8 +126,11 @@ impl Journal {
         applied
     }
 
+    /// Records the revisions and lease grants of an applied entry, and requests an upload if one is
+    /// due. `authors` has the times and authors of the revisions that have them.
     fn record_revisions(&self, index: u64, applied: &AppliedEntry, authors: Vec<Revision>) {
         let mut inner = self.inner.lock();
+        // Before `set_on` is called, recording begins at the first revision with a timestamp.
         if authors.is_empty() && inner.revisions.is_empty() && !self.is_on.load(Ordering::Relaxed) {
             return;
         }
@@ -137,6 +140,7 @@ impl Journal {
         let mut is_full = false;
         for changes in &applied.changes {
             let author = authors.next_if(|author| author.revision == changes.revision.0);
+            // `push_revision` returns false if it did not keep the revision's keys.
             is_full |= !inner.push_revision(changes, author, bytes_max);
         }
 
@@ -259,6 +263,7 @@ impl Journal {
         let history = match stored {
             Some(history) if from > reader.compact_revision() => history,
             _ => {
+                // The revision is compacted, but a frozen view of the engine may still have it.
                 let hold = Arc::clone(self.inner.lock().history_hold_covering(from)?);
                 hold.read_events(range, from, READ_SLICE_BYTES)
             }
@@ -350,6 +355,7 @@ impl JournalState {
         self.revisions.get(self.revision_offset(revision)?)
     }
 
+    /// Reads like `Journal::read`, from memory only; `None` if the keys of `from` are not there.
     fn read_revisions(
         &self,
         range: &KeyRange,
@@ -358,6 +364,7 @@ impl JournalState {
         bytes_max: usize,
     ) -> Option<(Vec<Revision>, i64)> {
         let first = self.revision_offset(from)?;
+        // Empty keys mean that the journal has dropped them, or had no room for them.
         if self.revisions[first].keys.is_empty() {
             return None;
         }
@@ -377,6 +384,7 @@ impl JournalState {
             }
 
             next = revision.revision + 1;
+            // Keys outside `range` count too, which limits how long the caller holds the lock.
             bytes += revision_bytes(revision);
             if bytes >= bytes_max {
                 break;

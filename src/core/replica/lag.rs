@@ -30,6 +30,8 @@ impl SlowDiskDetector {
     /// index on this member's disk. `committed` is the commit index; `None` unless this member
     /// leads other voters.
     pub(super) fn on_tick(&mut self, written: u64, committed: Option<u64>) -> bool {
+        // `rest` is the remaining cooldown, which starts when a requested transfer has ended this
+        // member's leadership.
         self.rest = self.rest.saturating_sub(1);
         let Some(committed) = committed else {
             if std::mem::take(&mut self.has_asked) {
@@ -39,6 +41,7 @@ impl SlowDiskDetector {
             return false;
         };
 
+        // `late` has one bit per tick, set if the disk lacks what was committed a tick earlier.
         self.late = self.late << 1 | u32::from(written < self.committed);
         self.committed = committed;
 

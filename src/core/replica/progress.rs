@@ -96,6 +96,7 @@ impl ApplyProgress {
         if self.waiting.load(Ordering::SeqCst) > 0 {
             let reached = {
                 let AppliedIndexWaiters { waiting, .. } = &mut *self.waiters.lock();
+                // The map keeps the waiters for later indexes, and the others are taken out.
                 let later = waiting.split_off(&(LogIndex(index.0 + 1), 0));
                 std::mem::replace(waiting, later)
             };

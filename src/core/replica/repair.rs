@@ -76,6 +76,7 @@ impl Replica {
 
 /// Finds whether the raft log or only the store is damaged, for a member that fails to open.
 pub fn diagnose(engines: &Engines) -> Fault {
+    // The outer error is a disk failure during the check, and the inner one a damaged log.
     let Ok(Ok(IntactLog { generation, .. })) = tolerate(|| intact(&engines.log)) else {
         return Fault::Log;
     };
@@ -87,6 +88,7 @@ pub fn diagnose(engines: &Engines) -> Fault {
         let state = engines.states.inspect(generation).ok()?;
         Store::read_applied_index(&*state)
     };
+    // A missing or unreadable store counts as index 0, so it casts no doubt on the log.
     let applied = tolerate(read_applied).ok().flatten().unwrap_or_default();
     match consensus::last_entry(&*engines.log) {
         Ok((last, _)) if applied <= last => Fault::Store,
@@ -118,6 +120,7 @@ pub fn import(engines: &Engines, stream: impl Read) -> Result<FetchedStore, Unus
     let identity =
         consensus::identity(log).ok_or_else(|| damaged_member_error("the log has no identity"))?;
     let generation = consensus::generation(log).map_err(damaged_member_error)? + 1;
+    // Only the current store stays: an interrupted import may have left the next generation.
     states.retain(generation - 1);
 
     let fill = || {

@@ -83,6 +83,8 @@ impl RunningMember {
         let stall = self.replica().stall().filter(|stall| delays(stall.part));
 
         let shared = self.shared.clone();
+        // Another thread joins the threads, so that this one can time out. The channel carries no
+        // message: it closes when that thread is done.
         let (stopping, stopped) = mpsc::channel::<()>();
         let stop = move || {
             self.stop_threads();
@@ -116,6 +118,7 @@ impl RunningMember {
         shared.shut_down_after_crash();
     }
 
+    /// Stops and joins the member's threads, producers before consumers, and flushes the store.
     fn stop_threads(self) {
         let RunningMember { shared, driver, writer, applier, flusher, flushes, fetcher, fetches } =
             self;
@@ -181,6 +184,7 @@ pub fn start_with_limits(
     member
         .peers
         .spawn(Box::pin(drive_on_peer_messages(Arc::downgrade(&member), shared.inbox.clone())));
+    // This task shows the watchdog that the thread of the peer connections still runs.
     member.peers.spawn(Box::pin(replica.pulse(WatchedPart::Peers)));
 
     Ok(RunningMember {
@@ -191,6 +195,7 @@ pub fn start_with_limits(
         writer: spawn_member_thread("kat-writer", &shared, {
             let member = member.clone();
             move || {
+                // All CPU time of this thread is charged to writes.
                 Meter::dedicate_thread();
                 member.shared.write_meter.run(|| member.run_writer_loop(&writer));
             }
@@ -252,6 +257,8 @@ impl SharedThreadState {
         turn.unwrap_or(DriverTurnOutcome { idle_for: Duration::ZERO, apply_here: false })
     }
 
+    /// Runs the driver once, and passes its output to the peers and the other threads. The caller
+    /// must apply the committed entries if they have at most `small` bytes.
     fn run_driver_turn(
         &self,
         driver: &mut Driver,
@@ -261,6 +268,7 @@ impl SharedThreadState {
         let shared = &self.shared;
         let mut inputs = inputs(&shared.inbox);
         let now = shared.now();
+        // `patience` is the time until the next raft tick.
         if driver.patience(now).is_zero() {
             // A tick takes the proposals that were left to the writer, whose disk may hang. The
             // followers commit them, which shows that leadership should be transferred.
@@ -275,6 +283,7 @@ impl SharedThreadState {
         for message in messages {
             let to = MemberId(message.to);
             let is_snapshot = message.r#type() == MessageType::MsgSnapshot;
+            // raft must learn of a message that could not be sent, so that it sends again.
             if !self.peers.send(message) {
                 driver.lost(to, is_snapshot);
             }
@@ -305,6 +314,7 @@ impl SharedThreadState {
         DriverTurnOutcome { idle_for: driver.patience(shared.now()), apply_here: is_small }
     }
 
+    /// Runs the driver after each input and at each raft tick, until the member shuts down.
     fn run_driver_loop(&self) {
         let inbox = &self.shared.inbox;
         let mut patience = Duration::ZERO;
@@ -316,6 +326,7 @@ impl SharedThreadState {
                 self.shared.crash.record_panic(&reason);
             }
 
+            // With a limit of 0 bytes, all committed entries go to the applier's thread.
             let outcome = self.run_guarded_driver_turn(
                 self.driver.lock(),
                 Inbox::take_inputs_outside_writer,
@@ -325,6 +336,7 @@ impl SharedThreadState {
         }
     }
 
+    /// Syncs the queued log writes in batches, and runs the driver after each batch.
     fn run_writer_loop(&self, writer: &RaftLogWriter) {
         let mut waiting = VecDeque::new();
         while let Some(writes) = self.shared.inbox.await_log_writes() {
@@ -337,6 +349,7 @@ impl SharedThreadState {
             while !waiting.is_empty() && self.shared.crash.reason().is_none() {
                 // The driver is not locked during the sync, so that heartbeats and reads continue.
                 let persisted = Input::Persisted(writer.write_next_batch(&mut waiting));
+                // The write's CPU time is charged now, because this loop never leaves the meter.
                 Meter::settle();
 
                 // One turn reports the write and takes the proposals that arrived during the sync.
@@ -435,7 +448,9 @@ async fn drive_on_peer_messages(member: Weak<SharedThreadState>, inbox: Inbox) {
     }
 }
 
+/// Flushes the store whenever that is due. Returns the flusher, for the last flush of a stop.
 fn run_flusher_loop(mut flusher: Flusher, shared: &ReplicaState, flushes: &Queue<()>) -> Flusher {
+    // The store must be flushed before the log is upgraded, so a flush is requested at once.
     if flusher.is_log_upgrade_due() {
         flushes.wake_receiver();
     }
@@ -443,6 +458,7 @@ fn run_flusher_loop(mut flusher: Flusher, shared: &ReplicaState, flushes: &Queue
 
     // Not a part of the turn, so that it does not delay the last flush of a member that stops.
     let rewrite_tables = || {
+        // True means that more files need a rewrite.
         if shared.run_unless_crashed(|| shared.reader.rewrite_some_sst_files()) == Some(true) {
             flushes.wake_receiver();
         }

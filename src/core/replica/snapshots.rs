@@ -100,6 +100,8 @@ impl Replica {
         received.inspect_err(|_why| shared.generations.remove(generation))
     }
 
+    /// Fills the engine of a new store generation with `fill`, opens and checks that store, and
+    /// describes it in the message for raft.
     fn import_and_open_store(
         &self,
         mut message: peer::Message,
@@ -168,10 +170,14 @@ pub fn import_etcd(
         Some(metadata) => (metadata.index, metadata.term),
         None => (0, 0),
     };
+    // The database may be behind the snapshot's position, but never ahead. Term 0 means that the
+    // snapshot has no position.
     if facts.index.0 > index || term == 0 {
         return Err(bad(&format!("its database holds entry {}, not {index}", facts.index)).into());
     }
 
+    // The roster is the member list of etcd's v2 store. It is used where the database's own list
+    // may be outdated.
     let mut roster = None;
     if facts.needs_roster() {
         let listed = Roster::from_snapshot(snapshot).map_err(|why| bad(&why))?;
@@ -181,6 +187,7 @@ pub fn import_etcd(
     }
     let list = roster.as_ref().map_or(facts.members, Roster::members);
 
+    // `votes` are raft's voters and learners, which may disagree with etcd's member list.
     let votes = RaftConfState::from_snapshot(snapshot)
         .unwrap_or_else(|| RaftConfState::from_member_list(&list));
     if let Some(voter) = votes.voter_missing_from_list(&list) {

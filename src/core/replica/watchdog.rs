@@ -68,6 +68,7 @@ impl Watchdog {
         now: Duration,
     ) -> StallLevel {
         let vitals = &shared.progress.vitals;
+        // While the writer applies entries, its writes wait for the store and not for the disk.
         let is_writing = is_writing && !vitals.is_writer_applying();
         self.writing = if is_writing { self.writing + 1 } else { 0 };
         self.reading = if self.fetches > 0 { self.reading + 1 } else { 0 };
@@ -88,6 +89,7 @@ impl Watchdog {
         };
         compare(WatchedPart::LogWrites, self.writing);
         compare(WatchedPart::LogReads, self.reading);
+        // This calls `compare` for the other watched parts.
         vitals.count_ticks_without_progress(compare);
         let (part, ticks) = worst;
 
@@ -96,8 +98,10 @@ impl Watchdog {
         let counted = ticks / part.stall_tolerance_factor();
         let is_reported = time(counted) >= stall_report_delay(timings);
         let stall = if is_reported { Some(Stall { part, lasts: time(ticks) }) } else { None };
+        // `publish_stall` returns the previous stall.
         log_stall_transition(vitals.publish_stall(now, stall), stall);
 
+        // A member is slow from 0.5 election timeouts on, and stuck from 1.5 on.
         let half_election_timeouts = 2 * counted / timings.election_ticks;
         match half_election_timeouts {
             0 => StallLevel::Well,

@@ -297,6 +297,7 @@ fn deliver_outcomes(answered: Vec<(ProposalWaiter, Outcome)>) {
     let mut runtimes: Vec<RuntimeOutcomes> = Vec::new();
     let count = answered.len();
     for (waiter, outcome) in answered {
+        // A caller outside tokio gets its outcome directly.
         let Some(runtime) = waiter.runtime else {
             drop(waiter.answer.send(outcome));
             continue;
@@ -305,6 +306,7 @@ fn deliver_outcomes(answered: Vec<(ProposalWaiter, Outcome)>) {
         match runtimes.iter_mut().find(|group| group.id == id) {
             Some(group) => group.answers.push((waiter.answer, outcome)),
             None => {
+                // The capacity is a guess: an equal part for each runtime seen so far.
                 let mut answers = Vec::with_capacity(count / (runtimes.len() + 1));
                 answers.push((waiter.answer, outcome));
                 runtimes.push(RuntimeOutcomes { id, runtime, answers });

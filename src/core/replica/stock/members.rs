@@ -49,6 +49,7 @@ impl EtcdMembership {
         database: &EtcdMetadata,
         limits: Limits,
     ) -> Result<EtcdMembership, TakeoverError> {
+        // `base` has the v2 store's member list only if the database's list may be outdated.
         let Some(roster) = base.roster else {
             return Ok(EtcdMembership::from_database(base.votes, changes, database));
         };
@@ -76,6 +77,7 @@ impl EtcdMembership {
         database: &EtcdMetadata,
     ) -> EtcdMembership {
         let list = &database.members;
+        // `votes` are raft's voters and learners, which the database records from etcd 3.5 on.
         let recorded = database.votes.clone().unwrap_or_default();
         let mut votes = base.unwrap_or_default();
         match changes {
@@ -85,6 +87,7 @@ impl EtcdMembership {
                     votes.replay_applied_entry(data, list, &recorded);
                 }
             }
+            // The WAL lacks some changes, so they cannot be replayed.
             None => votes.reconcile_with_database(list, &recorded),
         }
 
@@ -134,12 +137,14 @@ impl EtcdMembership {
         changes: &[MembershipEntry],
         limits: Limits,
     ) -> Result<Roster, TakeoverError> {
+        // kat's result: each member begins with its role in raft, and an update keeps the role.
         let mut own = self.clone();
         for member in self.votes.members_with_raft_roles(self.roster.members()) {
             own.roster.upsert_member(member);
         }
         let own = own.replay_changes(changes, limits, LearnerFlagOnUpdate::KeepRole)?;
 
+        // Stock etcd's result: before 3.7, an update may overwrite a member's role.
         let is_fixed = self.roster.version().is_some_and(|version| version.starts_with("3.7."));
         let updates = if is_fixed {
             LearnerFlagOnUpdate::KeepRole

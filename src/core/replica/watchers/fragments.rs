@@ -25,6 +25,7 @@ pub(super) fn split_into_fragments(
     }
 
     let events = std::mem::take(&mut response.events);
+    // Each fragment repeats these bytes: the response without its events.
     let frame = response.encoded_len() + RESPONSE_HEADER_BYTES_MAX;
     let mut pieces = Vec::new();
     let mut piece = WatchResponse { fragment: true, ..response };

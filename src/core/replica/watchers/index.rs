@@ -221,6 +221,8 @@ impl WatcherGroup {
         assert!(removed.is_some(), "the watcher had a registration");
     }
 
+    /// Notifies the group's watchers that want this kind of event and have no notification of the
+    /// revision yet. Returns whether there was any.
     fn notify_watchers(
         &mut self,
         deleted: bool,
@@ -232,6 +234,7 @@ impl WatcherGroup {
         if self.told.0 != changes.revision {
             self.told = (changes.revision, EventKinds::default());
         }
+        // `told` has the kinds of events that this revision has already had for the group.
         let (_, told) = self.told;
         if told.includes_kind(deleted) {
             return false;
@@ -245,6 +248,7 @@ impl WatcherGroup {
                 continue;
             }
             wanted = true;
+            // The mailbox returns whether its stream must be woken.
             if registration.mailbox.post_notification(registration.number, changes, room) {
                 woken.push(Arc::clone(&registration.mailbox));
             }

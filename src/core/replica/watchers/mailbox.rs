@@ -78,6 +78,7 @@ impl StreamMailbox {
     ) -> bool {
         let revision = changes.revision;
         let mut notes = self.notes.lock();
+        // `taken` is the last accepted revision, whose other watchers may exceed the limit.
         if notes.queue.len() >= room && notes.taken != revision {
             return notes.mark_watcher_unsynced(number, revision);
         }

@@ -70,6 +70,7 @@ impl PublishedRevision {
         let first = by_key.partition_point(|place| *key(*place) < range.from);
         let found = by_key[first..].iter().copied();
         let mut found: Vec<usize> = found.take_while(|place| range.holds(key(*place))).collect();
+        // Sorting the positions restores the original order of the events.
         found.sort_unstable();
         found.into_iter().map(|place| &events[place]).collect()
     }
