@@ -62,12 +62,16 @@ impl WatchBacklog {
 
     /// Adds the events of whole revisions. Returns the first revision that did not fit, if any.
     pub(crate) async fn extend(&self, mut events: Vec<WatchEvent>) -> Option<Revision> {
+        // An event's `version` is the revision of the change.
         let first = events.first()?.kv.version;
         let mut left_out = None;
         if !self.has_room(events.iter().map(event_bytes).sum()) {
             if !self.has_waiting_reader().await {
                 return Some(first);
             }
+
+            // A waiting reader gets events beyond the queue's room. Above the client's hard limit
+            // it gets only one revision, because it may never read the rest.
             if CLIENT_OVERDRAFT_BYTES_MAX < self.client_bytes.load(Ordering::Relaxed) {
                 left_out =
                     events.iter().map(|event| event.kv.version).find(|revision| first < *revision);
@@ -121,6 +125,8 @@ impl WatchBacklog {
         self.state.lock().is_awaited = true;
     }
 
+    /// Takes the next event. An ended queue yields its remaining events, then its error if it has
+    /// one, and then `None`.
     pub(crate) fn poll_next(&self, cx: &Context<'_>) -> Poll<Option<Result<WatchEvent>>> {
         let mut state = self.state.lock();
         if let Some(event) = state.events.pop_front() {
@@ -128,6 +134,8 @@ impl WatchBacklog {
             let left = state.events.len();
             state.bytes -= bytes;
             self.client_bytes.fetch_sub(bytes, Ordering::Relaxed);
+
+            // A queue that is mostly empty gives back the memory of a past burst.
             if 4 * left + 16 < state.events.capacity() {
                 state.events.shrink_to_fit();
             }
@@ -138,6 +146,8 @@ impl WatchBacklog {
             return Poll::Ready(state.error.take().map(Err));
         }
         state.reader = Some(cx.waker().clone());
+
+        // The sender of events that did not fit may be waiting for the queue to drain.
         self.drained.notify_one();
         Poll::Pending
     }

@@ -292,6 +292,8 @@ impl Connection {
         Ok(*response.downcast().expect("the call has made the response"))
     }
 
+    /// Sends a call with the retries that `kind` allows, and makes later calls begin at the
+    /// endpoint that the attempts chose. A failed write that was sent is reported as maybe applied.
     async fn send_type_erased(
         &self,
         kind: RetryPolicy,
@@ -353,6 +355,7 @@ impl Connection {
             doing: "probe",
         };
 
+        // Any cheap request serves: this one counts a single key, and needs no quorum.
         let probe = |mut clients: EndpointClients| {
             let options = Some(GetOptions::new().with_count_only().with_serializable());
             async move { Ok(Box::new(clients.kv.get([0], options).await?) as AnyResponse) }.boxed()

@@ -101,6 +101,9 @@ fn normalize_endpoint_url(endpoint: &str, has_files: bool) -> Result<String> {
     let (scheme, rest) = endpoint.split_once("://").unwrap_or(("", endpoint));
     let uri: Uri =
         format!("http://{rest}").parse().map_err(|why| invalid_endpoint_error(endpoint, why))?;
+
+    // With TLS files, a missing scheme means HTTPS. Without them, any scheme but `https` means
+    // HTTP.
     let (scheme, port) = match (&*scheme.to_ascii_lowercase(), has_files) {
         ("https", _) | ("", true) => ("https", 443),
         ("http", _) | (_, false) => ("http", 80),
@@ -108,6 +111,9 @@ fn normalize_endpoint_url(endpoint: &str, has_files: bool) -> Result<String> {
     };
 
     let host = uri.host().unwrap_or_default();
+
+    // `port_u16` returns `None` for both a missing and an invalid port; only a missing one gets the
+    // default.
     let is_bare = uri
         .authority()
         .is_some_and(|authority| authority.as_str().rsplit('@').next() == Some(host));

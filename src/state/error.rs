@@ -271,9 +271,12 @@ pub(crate) fn is_lease_not_found(error: &etcd_client::Error) -> bool {
         if status.message() == LEASE_NOT_FOUND_MESSAGE)
 }
 
+/// Classifies an error by the server's message; `None` if the message is unknown.
 fn classify_message(text: &str) -> Option<ErrorClass> {
     use Obstacle::{NoQuorum, Overloaded, TimedOut, Unreachable};
     let text = text.strip_prefix("etcdserver: ").unwrap_or(text);
+
+    // The flag of `Unavailable` is true if the request may have reached the raft log.
     Some(match text {
         "mvcc: required revision has been compacted" => ErrorClass::Compacted,
         "permission denied" => ErrorClass::Denied(Denial::Permission),

@@ -143,6 +143,8 @@ impl Lease {
         tokio::spawn(keeper.run(ttl_seconds, on_granted));
 
         let granted = parent.run_until_cancelled(granted).await.and_then(Result::ok);
+
+        // The first `?` is for a cancelled wait, and the second for a failed grant.
         Ok(Lease { id: granted.ok_or(Error::Closed)??, tenure, revoked, _held: held })
     }
 
@@ -183,8 +185,12 @@ impl Drop for LeaseTask {
 }
 
 impl LeaseTask {
+    /// Grants the lease, renews it until it is lost or given up, and then revokes it.
     async fn run(self, ttl_seconds: i64, on_granted: oneshot::Sender<Result<LeaseId>>) {
         let LeaseTask { connection, tenure, on_revoked } = &self;
+
+        // The TTL is counted from before the request, so the holder never outlasts the store's
+        // lease.
         let grant = |mut clients: EndpointClients| async move {
             let options = LeaseGrantOptions::new().with_id(connection.take_next_lease_id().0);
             Ok((time_since_boot(), clients.lease.grant(ttl_seconds, Some(options)).await?))
@@ -195,6 +201,9 @@ impl LeaseTask {
         };
 
         let lease = LeaseId(granted.id());
+
+        // The client's shutdown waits while `entered` lives, and so for the first attempt to
+        // revoke.
         let entered = connection.shutdown_scope().register_task();
         on_granted.send(Ok(lease)).ok();
 
@@ -227,6 +236,8 @@ impl LeaseTask {
         let renewer = LeaseRenewer::new(lease, ttl, self.connection.shutdown_scope().clone());
         let mut due = sent + ttl / 3;
         loop {
+            // Streams to the standby endpoints are opened ahead, so that a failover need not wait
+            // for one.
             for route in self.connection.standby_endpoints() {
                 renewer.ensure_standby_stream(&route.keep_alives, route.auth_token());
             }
@@ -241,6 +252,9 @@ impl LeaseTask {
             match renewed {
                 Ok(Some(at)) => {
                     sent = at;
+
+                    // `at` lies far back if a proxy has answered without renewing the lease. The
+                    // delay keeps the loop from spinning then.
                     due = (at + ttl / 3).max(due + KEEP_ALIVE_RETRY_DELAY);
                 }
                 Ok(None) => return LostReason::LeaseExpired,

@@ -54,6 +54,7 @@ impl CandidateQueue {
         let mut queue =
             CandidateQueue { prefix: prefix.to_owned(), revision, ..CandidateQueue::default() };
         for kv in response.take_kvs() {
+            // A key without a lease or a UTF-8 name is no candidate, and is kept apart as a stray.
             if kv.lease() == 0 || kv.key_str().is_err() {
                 queue.strays.push(kv);
             } else {

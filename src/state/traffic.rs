@@ -123,6 +123,7 @@ pub(crate) async fn await_attempts_to_cancel(
     attempts: &[&TrafficMeter],
     deadline: Instant,
 ) -> Vec<usize> {
+    // A single attempt has no rival, so there is never anything to cancel.
     if attempts.len() < 2 {
         return std::future::pending().await;
     }
@@ -134,6 +135,9 @@ pub(crate) async fn await_attempts_to_cancel(
         let samples = Vec::from_iter(samples.filter(|(_, sample)| 0 < sample.missing_bytes));
         let now = Instant::now();
         let positions = samples.iter().map(|(at, _)| *at);
+
+        // Each rival is a response's missing bytes, and the bytes that it has received since
+        // `since`.
         let rivals = samples.iter().zip(&before).map(|((_, now), (_, before))| {
             (now.missing_bytes, now.received_bytes - before.received_bytes)
         });

@@ -102,6 +102,8 @@ pub async fn check_at_start(
 
     let begin = host.clock().now();
     let hashed = hash_own_store(host, replica).await?;
+
+    // The other members get as long as this member's own hashing took, and a grace period.
     let limit = host.clock().now() - begin + STARTUP_HASH_KV_GRACE;
 
     for (member, answer) in query_hashes(replica, network, hashed.revision, limit).await {
@@ -124,6 +126,8 @@ fn is_hash_mismatch(own: &KvHash, answer: &pb::HashKvResponse) -> bool {
     own.compact_revision == answer.compact_revision && own.hash != answer.hash
 }
 
+/// Compares all members' hashes at the current revision, and raises an alarm for the first member
+/// whose data must be wrong.
 async fn check_store_hashes(
     host: &dyn Host,
     replica: &Replica,
@@ -208,6 +212,8 @@ enum HashComparison {
     Corrupt(Vec<MemberId>),
 }
 
+/// Compares the leader's checksum of a compaction with the answers that have the same compact
+/// revision.
 fn compare_compaction_hashes(
     leader: MemberId,
     hashed: &KvHash,
@@ -227,6 +233,7 @@ fn compare_compaction_hashes(
         return if is_complete { HashComparison::Equal } else { HashComparison::Incomplete };
     }
 
+    // Without a majority no member can be blamed, so the alarm names member 0, as in etcd.
     let Some(right) = majority(all.iter().map(|(_, hash)| *hash), member_count) else {
         return HashComparison::Corrupt(vec![MemberId(0)]);
     };
@@ -249,6 +256,7 @@ async fn query_hashes(
     limit: Duration,
 ) -> Vec<MemberHashResponse> {
     let ask = async |member: pb::Member| {
+        // `Some` accepts the first answer, whatever it says.
         let asking = hashes::ask(network, replica, &member, revision, Some);
         let answer = network.clock().timeout(limit, asking).await;
         let answer = answer.unwrap_or_else(|| Err("no answer in time".to_owned()));

@@ -120,8 +120,12 @@ pub(crate) async fn await_old_cluster(network: &dyn Network) -> OldCluster {
 pub async fn is_old(network: &dyn Network, replica: &Replica, sender: Sender) -> bool {
     let beacon = network.beacon();
     let Sender { id, urls, cluster, history } = sender;
+
+    // `bootstrapped` is set only once the member watches for calls from an old cluster.
     let Some(&(start, since)) = beacon.bootstrapped.get() else { return false };
 
+    // A member publishes its client URLs when it starts, so a caller that has them belongs to this
+    // cluster.
     let has_served = |member: &Member| member.id == id.0 && !member.client_ur_ls.is_empty();
     if !is_foreign_cluster(replica, cluster, history)
         || !is_new_cluster(replica)
@@ -186,6 +190,7 @@ async fn has_old_cluster_majority(
     let voters: Vec<_> = theirs.iter().filter(|member| !member.is_learner).collect();
     let mut asked = FuturesUnordered::new();
     for voter in voters.iter().take(QUERIED_VOTERS_MAX) {
+        // `old.member` is this member's ID in the old cluster, which cannot count as a witness.
         if voter.id != old.member {
             asked.push(answers(voter));
         }
@@ -222,6 +227,7 @@ async fn query_caller_cluster(
     Some((OldCluster { cluster: cluster.0, member, peer_urls }, theirs))
 }
 
+/// Collects the signs that this member has bootstrapped a new cluster by accident.
 fn collect_bootstrap_evidence(
     replica: &Replica,
     old: &OldCluster,
@@ -237,6 +243,8 @@ fn collect_bootstrap_evidence(
     // The ID of an initial member is derived from the cluster token.
     let has_new_token = start.has_token && old.member != own.member.0;
 
+    // Bare flags name only this member and no new token, so they do not show that a new cluster was
+    // intended. A store without writes is at revision 1.
     AccidentalBootstrapEvidence {
         has_same_flags: old.cluster == own.cluster.0,
         has_bare_flags: reader.members().len() == 1 && !has_new_token,

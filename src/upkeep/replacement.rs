@@ -104,6 +104,8 @@ pub(crate) async fn request_new_member_id(
     let Claim { name, peer_urls, old } = claim.clone();
     // A leader of 0.3.0 would move a member with a known id to these URLs.
     let peer_urls = if old.is_some() { Vec::new() } else { peer_urls };
+
+    // The number identifies this process, so that the leader can recognize it at its peer URL.
     let number = network.beacon().introduce().number;
     let asked = ClaimRequest { name, peer_urls, old: old.map(|id| id.0), number };
 
@@ -124,6 +126,8 @@ pub(crate) async fn request_new_member_id(
             Ok(Some(Reply::Follower(decision, _))) => {
                 of_follower = of_follower.or(Some(decision));
             }
+
+            // The member runs an older release, which lacks the route.
             Ok(None) => has_older = true,
             Err(why) => failures.push(why),
         }
@@ -135,6 +139,8 @@ pub(crate) async fn request_new_member_id(
     if has_older {
         return Decision::Denied(LEADER_TOO_OLD_REASON.to_owned());
     }
+
+    // The replies arrive in any order; sorting keeps the message the same between attempts.
     failures.sort_unstable();
     Decision::NoMajority(format!("no member can decide: {}", failures.join("; ")))
 }
@@ -190,6 +196,7 @@ pub async fn answer(
         return Reply::Leader(decision);
     }
 
+    // A follower only looks the member up, so it passes no answering members and no log positions.
     let found = with_cluster_view(network, replica, &[], &[], |view| find(&claim, view).map(drop));
     let decision = match found {
         // A leader would add an unknown pod.
@@ -210,12 +217,16 @@ async fn replace_as_leader(
 ) -> Result<u64, Decision> {
     let Identity { cluster, member: own } = replica.identity();
     let no_leader = || Decision::NoMajority(NO_LEADER_REASON.to_owned());
+
+    // The leader handles one replacement request at a time.
     let _turn = network.beacon().claims.acquire().await;
 
     // Each round makes one membership change, and the next decides anew from the member list. So
     // any leader can continue a replacement.
     loop {
         replica.linearize().await.map_err(|_unavailable| no_leader())?;
+
+        // `matched` says how far each member's log matches the leader's.
         let matched = replica.matched().await.ok_or_else(no_leader)?;
         let seen = replica.reader().members();
 

@@ -231,6 +231,8 @@ impl AuthStore {
         Ok(None)
     }
 
+    /// Checks that the user may log in, and returns a new simple token, or an empty string for a
+    /// JWT.
     fn login(
         &self,
         login: Login,
@@ -250,6 +252,7 @@ impl AuthStore {
             return Ok(String::new());
         }
 
+        // The log index makes the token unique, and is the same on every member.
         let token = format!("{}.{index}", login.prefix);
         let assigned = TokenChange::Assigned {
             token: token.clone(),
@@ -284,6 +287,7 @@ impl AuthStore {
         work.applied.tokens.push(TokenChange::Cleared);
     }
 
+    /// Adds a user without roles. The request has the password's hash already.
     fn add_user(
         &mut self,
         request: pb::AuthUserAddRequest,
@@ -404,6 +408,7 @@ impl AuthStore {
         Ok(())
     }
 
+    /// Deletes a role, and revokes it from every user who has it.
     fn delete_role(
         &mut self,
         request: &pb::AuthRoleDeleteRequest,
@@ -427,6 +432,7 @@ impl AuthStore {
         Ok(())
     }
 
+    /// Gives a role a permission, or changes the access type if the role has that range already.
     fn grant_permission(
         &mut self,
         request: pb::AuthRoleGrantPermissionRequest,

@@ -166,6 +166,7 @@ impl Members {
         }
     }
 
+    /// Adds a member, unless its ID or a peer URL is taken, or it would be one learner too many.
     fn add(&mut self, add: MemberAdd, batch: &mut Batch) -> Result<(), Rejection> {
         let member = add.member.ok_or(Rejection::Malformed)?;
         let id = MemberId(member.id);
@@ -175,6 +176,8 @@ impl Members {
         if self.by_id.contains_key(&id) {
             return Err(Rejection::MemberExists);
         }
+
+        // The new member may share its peer URLs with the member that it replaces.
         self.check_peer_urls_unused(&member.peer_ur_ls, MemberId(add.replaces))?;
 
         let learners = self.all().filter(|member| member.is_learner).count();
@@ -285,6 +288,8 @@ impl Members {
         let before = self.version.replace(version);
 
         if self.is_compatible && format > 0 {
+            // Snapshot files name the etcd version that the data came from, so that this etcd can
+            // restore them.
             match before.filter(|version| is_etcd_34_to_36(version.as_bytes())) {
                 Some(origin) => {
                     batch.put(META_FAMILY, meta::ORIGIN_ETCD_VERSION, origin.as_bytes());

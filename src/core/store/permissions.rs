@@ -92,11 +92,13 @@ impl MergedPermissions {
 pub(super) struct KeyRangeSet(Vec<KeyRange>);
 
 impl KeyRangeSet {
+    /// Builds the set by sorting the ranges, and merging those that overlap or touch.
     fn from_ranges(mut ranges: Vec<KeyRange>) -> KeyRangeSet {
         ranges.sort();
 
         let mut merged: Vec<KeyRange> = Vec::with_capacity(ranges.len());
         for range in ranges {
+            // A range whose `to` is `None` has no upper bound.
             match merged.last_mut() {
                 Some(last) if last.to.as_ref().is_none_or(|to| range.from <= *to) => {
                     let reaches_on = match (&last.to, &range.to) {

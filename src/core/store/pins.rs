@@ -101,6 +101,8 @@ impl RevisionPins {
             let is_surplus = surplus > 0;
             surplus = surplus.saturating_sub(1);
             let is_lost = is_surplus || (is_space_short && lists.is_idle);
+
+            // The revision counts as idle from now until one of its responses reads rows again.
             lists.is_idle = true;
             lists.reading > 0 || !is_lost
         });

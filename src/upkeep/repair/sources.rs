@@ -75,6 +75,8 @@ impl<'a> StoreFetcher<'a> {
                 Err(obstacle) => obstacle,
             };
 
+            // Of two members that announce `Fetching`, only the one with the lower ID keeps doing
+            // so.
             if !obstacle.keeps_claim(own) || beacon.state() != State::Fetching {
                 beacon.set_repair_state(State::Waiting);
             }
@@ -151,6 +153,8 @@ impl<'a> StoreFetcher<'a> {
         // voters.
         let newest = newest_member_list(&answers, identity.member, cut);
         if let Some(members) = newest.map_err(|why| self.repairer.on_member_removed(why))? {
+            // The member list is recorded as that of a cluster that is not in a migration
+            // (`false`).
             self.known = Some(KnownPeers::new(identity, members.to_vec(), false));
         }
 
@@ -178,6 +182,8 @@ impl<'a> StoreFetcher<'a> {
         loop {
             // Each failure moves on to the next source.
             let source = &self.found[failures % self.found.len()];
+
+            // `waits` says that the member retries indefinitely.
             match self.fetch_store_from(source, engines).await {
                 Err(RepairError::Because(error))
                     if self.waits || failures + 1 < FETCH_FAILURES_MAX =>
@@ -196,6 +202,7 @@ impl<'a> StoreFetcher<'a> {
         }
     }
 
+    /// Makes room on the disk, and fetches the store of `source` once.
     async fn fetch_store_from(
         &self,
         source: &PeerRepairState,

@@ -49,6 +49,7 @@ pub async fn run(state: &Scrubs, repairer: &Repairer, network: &dyn Network) {
 }
 
 impl ScrubTask<'_> {
+    /// Runs a scrub whenever one is due or requested, or another member's scrub mark arrives.
     async fn run(self) {
         let replica = &self.state.replica;
         let started = self.clock.now();
@@ -122,16 +123,23 @@ impl ScrubTask<'_> {
         if let Some(mark) = self.clock.timeout(Duration::ZERO, replica.next_mark()).await {
             return Ok(Some(mark));
         }
+
+        // A successful proposal leaves no mark if a snapshot has skipped its entry.
         match proposed {
             Ok(()) => Err("the member has received a snapshot".to_owned()),
             Err(why) => Err(format!("the cluster takes no writes: {why}")),
         }
     }
 
+    /// Runs one scrub and records its outcome. `mark` is `Ok(None)` for a lone member, and an error
+    /// if the stores cannot be compared; the member then verifies only its own files.
     async fn run_scrub(&self, mark: Result<Option<ScrubMark>, String>) {
         let state = &self.state;
         let replica = &self.state.replica;
         let _turn = state.turn.lock().await;
+
+        // The generation identifies the store, so that findings do not pass to a store that
+        // replaces it.
         let generation = replica.store_generation();
         let mut outcome =
             Outcome { began: self.state.host.wall_clock_time(), ..Outcome::default() };
@@ -208,6 +216,7 @@ impl ScrubTask<'_> {
         let is_voter = peers.iter().any(|member| member.id == own && !member.is_learner);
         peers.retain(|member| member.id != own);
 
+        // `maybe_done` keeps each answer, so that both waits below can poll the same requests.
         let ask = |peer| {
             Box::pin(maybe_done(fetch_peer_digest(self.network, replica, peer, index, revision)))
         };
@@ -232,6 +241,8 @@ impl ScrubTask<'_> {
 
         let mut witnesses = Vec::new();
         for (peer, mut witness) in peers.iter().zip(asked) {
+            // A peer that runs no scrubs sends only its HashKV, which depends on the compact
+            // revision.
             let why = match witness.as_mut().take_output() {
                 Some(Ok(theirs))
                     if theirs.scrubs

@@ -54,6 +54,9 @@ pub(super) fn judge_own_digest(
             peers.iter().chain([own]).filter(|member| sum(member).is_some()).collect();
         let votes = all.iter().filter(|member| member.is_voter).map(|voter| sum(voter));
         let majority = majority(votes, voters);
+
+        // The closure lists the selected members, or returns `None`, and so no finding, if there
+        // are none.
         let names = |selects: &dyn Fn(&MemberDigest) -> bool| {
             let mut names: Vec<_> =
                 all.iter().filter(|member| selects(member)).map(|member| &*member.name).collect();
@@ -72,6 +75,8 @@ pub(super) fn judge_own_digest(
                 let text = format!("the {part} of {names} differ from those of the majority");
                 FindingKind::PeerDiffers.into_finding(text)
             }),
+            // Each etcd 3.4 member salts passwords by itself, so their hashes may differ without
+            // damage.
             None if part == PASSWORDS_LABEL => None,
             None => names(&|peer| sum(peer) != sum(own)).map(|names| {
                 let text = format!("its {part} differ from those of {names}; no majority agrees");
@@ -81,6 +86,7 @@ pub(super) fn judge_own_digest(
         verdict.findings.extend(finding);
     }
 
+    // The majority's keys confirm the store only if no other part differs from the majority's.
     verdict.is_confirmed &=
         verdict.findings.iter().all(|finding| finding.kind != FindingKind::Differs);
     verdict

@@ -64,6 +64,8 @@ impl RowCache {
     /// Returns the slot ID with which to look the row up.
     pub(super) fn put(&mut self, version: Version, row: &Bytes, limit: usize) -> CacheSlotId {
         let bytes = SLOT_OVERHEAD_BYTES + row.len();
+
+        // A row that the cache does not take gets the default ID, under which it is not found.
         if bytes > self.bytes_max {
             return CacheSlotId::default();
         }
@@ -73,6 +75,8 @@ impl RowCache {
                 break;
             }
             let Some(slot) = self.slots.pop_front() else { break };
+
+            // `first` is the ID of the front slot, so the other slots keep their IDs.
             self.first = self.first.wrapping_add(1);
             self.bytes -= SLOT_OVERHEAD_BYTES + slot.row.map_or(0, |row| row.len());
         }

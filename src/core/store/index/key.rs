@@ -191,6 +191,7 @@ impl KeyIndex {
             std::mem::swap(self, &mut other);
         }
 
+        // The other entry's newest version becomes one of the older versions.
         let latest = other.newest;
         let bytes =
             i64::from(self.older_bytes) + i64::from(other.older_bytes) + latest.quota_bytes();
@@ -198,6 +199,8 @@ impl KeyIndex {
 
         let mut versions = other.rare.map(|rare| rare.older).unwrap_or_default();
         let older = &mut self.rare.get_or_insert_default().older;
+
+        // Appending keeps the order if all of the other entry's versions precede this entry's.
         let is_in_order = older.first().is_none_or(|first| latest.version() < first.version());
 
         // A long history is merged many times, so it grows by doubling.

@@ -170,6 +170,8 @@ impl Keyspace {
             lease,
         };
         let mut body = Bytes::new();
+
+        // `flips` says that the change creates or deletes the key.
         let mut past = PreviousState { previous: Previous::None, lease: 0, flips: true };
         let limit = self.cache_bytes_max();
 
@@ -194,10 +196,14 @@ impl Keyspace {
                 None => created.insert(KeyIndex::new(version)),
             };
             index.set_metadata(key_metadata(&kv, &body));
+
+            // The ticket is the ID of the cache slot in which readers find this row.
             index.ticket = self.cache.put(version, &body, limit);
 
             // The superseded version still counts against the quota, as history.
             let grown = QuotaBytes { live: index.live_bytes() - old_bytes, history: old_bytes };
+
+            // The tree inserts `created`, which is `None` if the key has an entry already.
             (created, grown)
         });
 
@@ -227,6 +233,7 @@ impl Keyspace {
         (past.previous, past.lease)
     }
 
+    /// Adds a row of `row` bytes to the totals, and records whether it created or deleted its key.
     fn count_written_row(
         &mut self,
         version: Version,
@@ -403,6 +410,8 @@ impl Keyspace {
         match index.remove_compacted_versions(to, listed) {
             TrimOutcome::Kept(0) => {}
             TrimOutcome::Kept(freed) => {
+                // The tree sums the quota bytes in its branches, and `get_mut` has bypassed those
+                // sums.
                 let grown = QuotaBytes { live: 0, history: -freed };
                 self.tree.update(key, |index| ((), index.is_alive(), grown));
             }

@@ -112,6 +112,7 @@ struct PartitionTotals {
 }
 
 impl IndexLoader<'_> {
+    /// Builds the index from all rows, attaches the keys to their leases, and warms up the cache.
     fn run(&self, leases: &mut Leases, workers: RunOnWorkers) -> Result<Keyspace, StoreDamage> {
         // Each worker takes the next unread range of revisions, and sorts its rows into runs.
         let starts = self.partition_start_keys();
@@ -182,6 +183,8 @@ impl IndexLoader<'_> {
         let parts = (self.engine.disk_bytes() / self.sizes.part_bytes)
             .min(REVISION_PARTITIONS_MAX)
             .cast_signed();
+
+        // The empty key sorts before all rows, so the first range misses none.
         let mut starts = vec![Vec::new()];
         if parts <= 1 {
             return starts;
@@ -269,6 +272,8 @@ fn flush_chunk_to_runs(chunk: &mut RowSortBuffer, runs: &Mutex<PendingRuns>) {
 
     let mut locked = runs.lock();
     locked.waiting.push((first, run));
+
+    // `repeats` estimates how many of the chunk's keys are in other chunks too.
     locked.repeats += repeats * entry_bytes;
 
     // The merge runs without the lock, so that the other workers continue.
@@ -281,6 +286,8 @@ fn flush_chunk_to_runs(chunk: &mut RowSortBuffer, runs: &Mutex<PendingRuns>) {
         // again.
         let mut locked = runs.lock();
         locked.merge_at = locked.merge_at.max(2 * merged.len() * entry_bytes);
+
+        // The position 0 sorts the merged run before all others, as the oldest.
         locked.waiting.push((0, merged));
     }
 }

@@ -58,6 +58,8 @@ impl SortedKeys {
         let (Some(first), Some(last)) = (keys.clone().next(), keys.clone().next_back()) else {
             return SortedKeys::default();
         };
+
+        // The keys ascend, so all of them share what the first and the last one share.
         let prefix = common_prefix_len(first, last);
 
         // The exact sizes are computed first, so that no memory stays unused.
@@ -151,6 +153,8 @@ impl SortedKeys {
         let suffix = &key[self.prefix..];
         let start = self.suffix_offset(at);
         let end = self.bytes.len();
+
+        // The buffer grows in small steps, because doubling would leave much memory unused.
         if self.bytes.capacity() - end < suffix.len() {
             self.bytes.reserve_exact(suffix.len() + (end / 4).min(256));
         }
@@ -163,6 +167,9 @@ impl SortedKeys {
         if self.slots.len() == self.slots.capacity() {
             self.slots.reserve_exact(NODE_GROWTH_SLOTS);
         }
+
+        // The new slot begins empty. The loop then moves its end, and all later ends, by the
+        // suffix's length.
         self.slots.insert(at, SuffixSlot { head: sort_prefix_u32(suffix), end: offset_u32(start) });
         for slot in &mut self.slots[at..] {
             slot.end = offset_u32(slot.end as usize + suffix.len());

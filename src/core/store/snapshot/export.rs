@@ -137,6 +137,8 @@ impl RowExporter<'_> {
         // version that the data came from.
         let mut members = self.read_members()?;
         let mut origin = self.0.get(META_FAMILY, meta::ORIGIN_ETCD_VERSION);
+
+        // A store that is still compatible with etcd keeps its own cluster version.
         if origin.is_some() && self.0.get(META_FAMILY, meta::IS_ETCD_COMPATIBLE).is_some() {
             origin = None;
         }
@@ -296,6 +298,7 @@ impl RowExporter<'_> {
         last
     }
 
+    /// Writes the rows of all revisions uncompressed, under etcd's revision keys.
     fn write_key_bucket(
         self,
         recipient: SnapshotRecipient,
@@ -358,6 +361,7 @@ impl RowExporter<'_> {
         })
     }
 
+    /// Writes etcd's `meta` bucket: the applied position, the compactions and the storage version.
     fn write_meta_bucket(
         self,
         members: &Members,
@@ -366,6 +370,8 @@ impl RowExporter<'_> {
     ) -> io::Result<()> {
         let version =
             members.cluster_version().and_then(|version| parse_major_minor(version.as_bytes()));
+
+        // A stock etcd member below 3.5 gets neither the term nor the raft configuration.
         let reads_term = recipient != SnapshotRecipient::StockMember
             || version.is_none_or(|version| version >= (3, 5));
         let place =

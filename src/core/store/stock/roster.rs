@@ -190,6 +190,9 @@ impl Roster {
         }
 
         let mut root = V2Node { path: "/".to_owned(), ..V2Node::default() };
+
+        // etcd keeps the cluster's data under `/0` and the v2 keys under `/1`. A list of children,
+        // even an empty one, makes a node a directory.
         for directory in [&["0"][..], &["0", "members"], &["1"]] {
             root.get_or_create(directory).children.get_or_insert_default();
         }
@@ -226,6 +229,8 @@ impl Roster {
         let Some((id, step)) = ConfChangeEffect::from_entry(data) else { return Ok(()) };
         votes.apply_conf_change(id, step);
 
+        // Before 3.5.31 and 3.6.12, etcd overwrites the learner flag when it updates a member's
+        // URLs.
         if updates == LearnerFlagOnUpdate::OverwriteRole
             && let ConfChangeEffect::Update { is_learner } = step
             && let Some(member) = self.members().into_iter().find(|member| member.id == id.0)
@@ -244,6 +249,8 @@ impl Roster {
     ) -> Result<bool, UnreadableEtcdData> {
         let Some(mut command) = decode_command(data)? else { return Ok(false) };
         limits.apply_to(&self.0, &mut command.request);
+
+        // A roster exists only in memory, so the rows that a change writes are discarded.
         let unused = &mut Batch::default();
 
         Ok(match command.request {

@@ -49,6 +49,8 @@ impl PrefixQuotas {
         Some(PrefixQuotas::parse_with_check(text, |_| None).ok()?.to_string())
     }
 
+    /// Parses a list of quotas. `check` returns the reason for refusing a prefix, or `None` to
+    /// accept it.
     fn parse_with_check(
         text: &str,
         check: fn(&str) -> Option<&str>,
@@ -64,6 +66,7 @@ impl PrefixQuotas {
                 continue;
             }
 
+            // A prefix may contain `=`, so the size follows the last one.
             let parts = item.rsplit_once('=').map(|(name, size)| (unquoted(name), unquoted(size)));
             let has_prefix = |(name, _): &(&str, &str)| name.contains(|letter| letter != '*');
             let Some((name, size)) = parts.filter(has_prefix) else {
@@ -137,6 +140,8 @@ fn likely_prefix_mistake(written: &str) -> Option<&str> {
         let word = rest.split(ends_word).next().unwrap_or(rest);
         word.ends_with(char::is_alphabetic) && parse_size(word).is_some()
     };
+
+    // In `/a=1GiB/b=2GiB`, the first quota would become a part of the second prefix.
     if name.split('=').skip(1).any(begins_with_size) {
         return Some("contains a second quota: put a comma between two");
     }
@@ -149,6 +154,7 @@ fn likely_prefix_mistake(written: &str) -> Option<&str> {
         return Some("has a pattern, but a prefix is plain text without wildcards");
     }
 
+    // The caller has cut off the last `=`. The search puts it back, to find `+=` and the like.
     let operators = ["==", "=/", "+=", "!=", "~=", "/:="];
     if name.starts_with('=')
         || name.contains(['<', '>'])
