@@ -48,6 +48,7 @@ impl ClientCertificates {
     pub(crate) fn record_handshake(&self, certificate: ClientCertificate, now: Instant) -> Arc<()> {
         let mut table = self.0.lock();
         let key = (certificate.name.clone(), certificate.address);
+        // All connections of a client share one guard, whose strong count is their number.
         let open = table.get(&key).and_then(|seen| seen.connections.upgrade()).unwrap_or_default();
         table.insert(
             key,
@@ -72,6 +73,7 @@ impl ClientCertificates {
     pub(crate) fn in_use(&self, now: Instant) -> Vec<ClientCertificate> {
         let mut table = self.0.lock();
 
+        // For each name: the latest expiry, and when that certificate was last in use.
         let mut latest = BTreeMap::new();
         for seen in table.values_mut() {
             if seen.connections.strong_count() > 0 {

@@ -164,6 +164,7 @@ impl Credentials {
             let token = String::from_utf8_lossy(value.as_bytes());
             token.strip_prefix("Bearer ").unwrap_or(&token).to_owned()
         });
+        // `user` is a slot that a service fills once it has verified the token.
         let user = if token.is_some() {
             Some(extensions.get::<VerifiedUser>().cloned().unwrap_or_default())
         } else {

@@ -113,6 +113,8 @@ impl Member {
         boxed(self.verify_credentials(credentials)).await
     }
 
+    /// Returns the user that a token or a certificate names, or an anonymous caller if the call has
+    /// neither. Fails if the token is invalid.
     async fn verify_credentials(&self, credentials: &Credentials) -> Result<Caller, Status> {
         // The certificate names the user only if the call has no token.
         let Some(token) = credentials.token() else {
@@ -131,6 +133,7 @@ impl Member {
                     password: None,
                 })
             }
+            // Verifying a signature is slow, so a token that is not cached goes to another thread.
             TokenKind::Signed(jwt) => match jwt.cached_content(token) {
                 None => {
                     let jwt = Arc::clone(jwt);
@@ -145,6 +148,7 @@ impl Member {
             known.ok_or(status::INVALID_AUTH_TOKEN)?;
         let caller = Caller { user, auth_revision, ..Caller::default() };
 
+        // `password` is a fingerprint, which only the JWTs of kat have.
         if let Some(password) = password
             && self.is_password_replaced(&password, &caller)
         {
@@ -360,6 +364,7 @@ impl Member {
         let was_connected = |id: &MemberId| {
             *id == own || self.peers.active_since(*id).is_some_and(|since| since < begin.time)
         };
+        // A leader needs connections to a majority, and a follower one to the leader.
         let is_cut_off = |leader: MemberId| {
             let voters = self.reader().voters();
             let connected = voters.iter().filter(|id| was_connected(id)).count();
@@ -391,6 +396,8 @@ impl Member {
         }
 
         let reader = self.reader();
+        // With a permission for an empty key, the applier may accept a write that `admits` refuses.
+        // So this check decides, and needs the newest permissions.
         if reader.needs_exact_admission() {
             boxed(self.replica.linearize()).await?;
             reader.admits(&caller, request)?;
@@ -425,6 +432,8 @@ impl Member {
         boxed(self.raise_nospace_alarm(credentials, request)).await
     }
 
+    /// Raises the alarm `NOSPACE` for this member, unless the write is refused for another reason.
+    /// Always returns an error.
     async fn raise_nospace_alarm(
         &self,
         credentials: &Credentials,

@@ -53,6 +53,7 @@ pub(crate) fn translate_decoder_error(
     bytes_max: usize,
 ) -> Status {
     let text = status.message();
+    // tonic's errors have no types, so the message's size is cut out of the text.
     let found = text
         .split_once("message length too large: found ")
         .and_then(|(_, rest)| rest.split_once(" bytes"));

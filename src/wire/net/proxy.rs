@@ -95,6 +95,7 @@ impl Origin {
             Some(bare) if pattern.parse::<IpAddr>().is_err() => bare,
             _ => pattern,
         };
+        // `*.example.com` and `.example.com` mean the same as `example.com`.
         let bare = bare.trim_matches(['[', ']', '*', '.']);
 
         let is_covered = match self.host.parse::<IpAddr>() {
@@ -103,6 +104,7 @@ impl Origin {
                 Err(_) => bare.parse() == Ok(address),
             },
             Err(_) => {
+                // The leading dots make the domain match only whole labels.
                 format!(".{}", self.host.trim_end_matches('.')).ends_with(&format!(".{bare}"))
             }
         };

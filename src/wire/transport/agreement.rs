@@ -106,8 +106,10 @@ impl fmt::Display for Difference {
 }
 
 impl StateSummary {
+    /// Reads the member list and the leases, and computes a checksum of the users and roles.
     fn from_reader(reader: &Reader) -> StateSummary {
         let auth_revision = reader.auth_revision();
+        // Each item is preceded by its length, so that the boundaries between items count too.
         let add = |sum, bytes: &[u8]| {
             let sum = crc32c_append(sum, &(bytes.len() as u64).to_be_bytes());
             crc32c_append(sum, bytes)
@@ -117,6 +119,7 @@ impl StateSummary {
             for item in &items {
                 sum = add(sum, item);
             }
+            // An empty item marks the end of the list.
             add(sum, &[])
         };
 
@@ -201,6 +204,7 @@ impl Transport {
         let local = self.local_member().map_err(|PeerError(_, why)| Status::unavailable(why))?;
         let replica = &local.replica;
         let id = MemberId(other.id);
+        // `lasting` has the differences that every round so far has found.
         let mut lasting = BTreeSet::new();
 
         for round in 0..COMPARISON_ROUNDS {
@@ -241,6 +245,7 @@ impl Transport {
         }
     }
 
+    /// Queries the state of a kat member. The result covers its leases and those in `own`.
     async fn fetch_kat_summary(
         &self,
         other: &Member,
@@ -294,6 +299,7 @@ impl Transport {
         let auth_revision = metrics
             .ok()
             .and_then(|page| auth_revision_from_metrics(&page.body_text(), id, applied));
+        // `matched` has each member's last replicated index, if this member is the leader.
         let matched = replica.matched().await.unwrap_or_default();
         let has_entries = matched.iter().any(|(member, last)| *member == id && *last >= applied);
         if auth_revision.is_none() && !has_entries && replica.status().leader != Some(id) {
@@ -301,6 +307,7 @@ impl Transport {
         }
 
         // etcd answers this route only when it has applied all that it knows to be committed.
+        // The call is only a barrier: no lease has the ID 0, and `false` asks for no keys.
         self.lease_time_to_live(id, LeaseId(0), false).await?;
 
         let (list, _) = self.members_and_program(&other.peer_ur_ls).await?;
@@ -341,6 +348,7 @@ fn sample_lease_ids(
     }
 
     let count = own.leases.len();
+    // `checked_rem` returns `None` if there are no leases.
     let first = usize::try_from(applied.0).ok().and_then(|index| index.checked_rem(count));
     own.leases
         .keys()

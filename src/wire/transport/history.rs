@@ -52,6 +52,8 @@ pub(crate) async fn check_request_history(
     headers: &HeaderMap,
 ) -> Result<(), &'static str> {
     let Some(theirs) = parse_history_header(headers) else { return Ok(()) };
+    // `run` identifies the cluster's bootstrap, and is 0 while it is unknown. A member without any
+    // history adopts one only while it is new, and has no member list.
     let is_news = match replica.history() {
         Some(own) if own.conflicts_with(theirs) => return Err(HISTORY_MISMATCH_MESSAGE),
         Some(own) => own.run == 0 && theirs.run != 0,
@@ -77,6 +79,7 @@ impl ConflictingHistories {
         headers: &HeaderMap,
     ) -> Result<(), &'static str> {
         let cluster = replica.identity().cluster.to_string();
+        // Another server may answer at the member's URL, and its history must not count.
         let is_member = identity::sender_id(headers) == Some(member)
             && identity::header_text(headers, &identity::CLUSTER_ID_HEADER) == Some(&cluster);
         let Some(own) = replica.history() else { return Ok(()) };

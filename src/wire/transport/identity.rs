@@ -122,12 +122,14 @@ pub(super) fn check_cluster_and_version(
     let version = |name: &HeaderName| header_text(headers, name).and_then(parse_major_minor);
     let ours = parse_major_minor(ETCD_VERSION);
     let oldest = parse_major_minor(MIN_ETCD_VERSION);
+    // Each side's version must be at least the oldest that the other side works with.
     let is_known = version(&ETCD_VERSION_HEADER).is_some_and(|theirs| Some(theirs) >= oldest)
         && version(&MIN_VERSION_HEADER).is_some_and(|oldest| Some(oldest) <= ours);
     if !is_known {
         return Err(VERSION_MISMATCH_MESSAGE);
     }
 
+    // A cluster ID has the same hexadecimal form as a member ID.
     let their_cluster = header_text(headers, &CLUSTER_ID_HEADER).and_then(parse_member_id);
     if their_cluster != Some(MemberId(cluster.0)) {
         return Err(CLUSTER_MISMATCH_MESSAGE);

@@ -235,6 +235,7 @@ pub(super) async fn verify_member_process(
     urls: &PeerUrls,
     process: Option<ProcessIdentity>,
 ) -> Result<(), Exclusion> {
+    // Only a process that this member has not accepted yet needs a check.
     let new = process.filter(|process| !known.is_current_process(*process));
     // An initial member may begin to serve while this member waits for the response below.
     let mut has_served = new.is_some() && local.has_served_clients(id);

@@ -61,6 +61,7 @@ pub(super) async fn probe_periodically(
         {
             shortest = shortest.min(Some(again));
         }
+        // The replica estimates a commit's round trip from this; `None` reports a failed probe.
         local.replica.on_probed(member, shortest);
 
         match probed {
@@ -70,6 +71,7 @@ pub(super) async fn probe_periodically(
 
                 // The member may have read its clock at any time during the round trip.
                 let is_apart = drift > CLOCK_DRIFT_MAX + round_trip / 2;
+                // The warning is logged once, when the drift begins.
                 if is_apart && !was_apart {
                     let drift = format!("{drift:.1?}");
                     let rtt = format!("{round_trip:.1?}");

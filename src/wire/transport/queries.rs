@@ -56,6 +56,7 @@ impl Queries {
         F: Future<Output = Result<A, Status>> + Send + 'static,
     {
         let handler = move |arguments: &[u8]| {
+            // The handler is called outside the future, which must not borrow `arguments`.
             let work = serde_json::from_slice(arguments).map(&handler);
             let work = work.map_err(|why| Status::invalid_argument(format!("{name}: {why}")));
             async move {

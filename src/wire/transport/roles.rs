@@ -81,6 +81,8 @@ impl Transport {
         lists.retain(|list| list.overwrites_role);
 
         let reader = replica.reader();
+        // The store knows only the wrong listings since this member started, so all learners are
+        // checked against the fetched lists too.
         let mut wrong = replica.reader().mislisted_members();
         wrong.extend(reader.membership().learners);
         wrong.sort();
@@ -102,8 +104,11 @@ impl Transport {
         replica.reader().is_compatible().then_some(replica)
     }
 
+    /// Corrects the stock etcd members that list the learner `id` as a voter, and so would reject
+    /// its promotion. Fails if an update cannot correct one of them.
     async fn prepare_promotion(&self, replica: &Replica, id: MemberId) -> Result<(), Status> {
         let mut lists = self.fetch_etcd_member_lists(replica).await?;
+        // This check follows the fetch, which brings this member's own list up to date.
         if !replica.reader().is_learner(id) {
             return Ok(());
         }
@@ -183,6 +188,7 @@ impl Transport {
 /// Corrects a learner that older etcd releases list as a voter: proposes a member update that marks
 /// it as a learner, and repeats its promotion if it was already promoted.
 async fn correct_learner_flag(replica: &Replica, id: MemberId) -> Result<(), Status> {
+    // `requested` has the URLs of the member's last update through stock etcd.
     let mut requested = replica.reader().requested_urls(id);
     let members = replica.reader().members();
     let Some(member) = members.into_iter().find(|member| member.id == id.0) else { return Ok(()) };
@@ -193,6 +199,7 @@ async fn correct_learner_flag(replica: &Replica, id: MemberId) -> Result<(), Sta
 
     let mut peer_urls = member.peer_ur_ls;
     loop {
+        // The URLs stay the same; older etcd releases take the learner flag from the update.
         let update = Request::MemberUpdate(MemberUpdate { member: id.0, peer_urls });
         propose_membership_change(replica, update).await?;
         if replica.reader().voters().contains(&id) {

@@ -98,6 +98,7 @@ impl Gateway {
         metadata: HeaderMap,
         body: Body,
     ) -> Result<Body, Status> {
+        // The two guards hold the request's memory and the call's permit until this returns.
         let (message, _held) = self.read_message_with_reservation(method, body).await?;
         let _open = self.acquire_call_permit().await?;
         let mut responses = self.start_grpc_call(method, metadata, stream::iter([message])).await?;
@@ -193,6 +194,7 @@ impl Gateway {
     ) -> Result<(Bytes, Option<RequestMemory>), Status> {
         // The JSON and the message are in memory together, then the message and its copy.
         const COPIES: usize = 2;
+        // `intake` is the connection's request limiter, which exists only under a memory limit.
         let Some(intake) = &self.0.unsent.intake else {
             return Ok((self.read_request_message(method, body).await?, None));
         };
@@ -302,6 +304,7 @@ fn grpc_metadata_from_headers(headers: &HeaderMap) -> HeaderMap {
             &ACCEPT => HeaderName::from_static("grpcgateway-accept"),
             name => {
                 let Some(name) = name.as_str().strip_prefix(METADATA_PREFIX) else { continue };
+                // The client must not set the headers of the gRPC protocol itself.
                 let is_reserved =
                     name.starts_with("grpc-") || ["content-type", "te"].contains(&name);
                 match HeaderName::from_bytes(name.as_bytes()) {

@@ -51,11 +51,13 @@ fn count_list_elements(json: &[u8]) -> usize {
     for byte in json {
         match byte {
             _ if is_escaped => is_escaped = false,
+            // A backslash escapes the next byte only inside a string.
             b'\\' => is_escaped = is_string,
             b'"' => is_string = !is_string,
             _ if is_string => {}
             b'[' | b'{' => {
                 lists.push(*byte == b'[');
+                // No comma precedes the first element, so the bracket counts for it.
                 elements += usize::from(*byte == b'[');
             }
             b']' | b'}' => drop(lists.pop()),

@@ -113,10 +113,13 @@ enum SplitResult {
 }
 
 impl JsonObjectSplitter {
+    /// Removes the next complete object from the buffer. The scan resumes where the last call
+    /// ended.
     fn next_object(&mut self) -> SplitResult {
         while let Some(byte) = self.buffer.get(self.read_bytes).copied() {
             self.read_bytes += 1;
             if self.is_string {
+                // Only an unescaped quote ends the string.
                 self.is_string = self.is_escaped || byte != b'"';
                 self.is_escaped = !self.is_escaped && byte == b'\\';
                 continue;

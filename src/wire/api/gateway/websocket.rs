@@ -66,6 +66,7 @@ pub(crate) async fn upgrade_and_serve(gateway: Gateway, request: Request) -> Res
     let flow = Flow::current();
     let meter = Meter::current();
     let run = move |socket| flow.scope(meter.scope(serve_websocket(gateway, uri, headers, socket)));
+    // A browser that has offered subprotocols expects the server to select one.
     upgrade.protocols([BEARER_SUBPROTOCOL]).on_upgrade(run)
 }
 
@@ -87,6 +88,8 @@ fn authorization_headers(parts: &Parts) -> HeaderMap {
     headers
 }
 
+/// Makes one gateway call whose request body is the client's messages, and sends each line of the
+/// response as a message.
 async fn serve_websocket(gateway: Gateway, uri: Uri, headers: HeaderMap, socket: WebSocket) {
     let (mut sink, source) = socket.split();
     let (tx, rx) = mpsc::channel(BUFFERED_MESSAGES_MAX);
@@ -100,6 +103,7 @@ async fn serve_websocket(gateway: Gateway, uri: Uri, headers: HeaderMap, socket:
     let response = async {
         let mut body = Box::pin(gateway.respond(request)).await.into_body().into_data_stream();
         let mut lines = LineSplitter::default();
+        // Under a memory limit, `kept` reserves the memory of the longest line so far.
         let mut kept = gateway.stream_memory();
         while let Some(piece) = body.next().await {
             let piece = piece.map_err(|why| Status::from_error(why.into_inner()));
@@ -111,6 +115,7 @@ async fn serve_websocket(gateway: Gateway, uri: Uri, headers: HeaderMap, socket:
             let piece = match piece.and_then(grow) {
                 Ok(piece) => piece,
                 Err(status) => {
+                    // The error replaces the unfinished line, and is sent after the loop.
                     lines.0 = super::json::encode_error_line(&status).trim_ascii_end().to_vec();
                     break;
                 }

@@ -36,6 +36,7 @@ impl ByteCounter {
         let mut bytes = 0;
         while let Some((first, rest)) = chunk.split_first() {
             if self.prefix_len < GRPC_PREFIX_BYTES {
+                // The first byte of a prefix is 1 if the message is compressed.
                 self.has_compressed |= self.prefix_len == 0 && *first == 1;
                 // The four bytes of the length shift out the flag for compression.
                 self.left = self.left << 8 | u32::from(*first);
@@ -49,6 +50,7 @@ impl ByteCounter {
                 chunk = &chunk[taken as usize..];
             }
 
+            // The message is complete, so the next byte begins a prefix.
             if self.prefix_len == GRPC_PREFIX_BYTES && self.left == 0 {
                 self.prefix_len = 0;
             }

@@ -29,8 +29,10 @@ pub(crate) fn track_unsent_bytes(
         reencode_grpc_message(response.headers_mut());
     }
 
+    // Such a stream reserves the bytes of each message before it builds the message.
     let counts_ahead = response.extensions().get::<SelfReservingStreamMarker>().is_some();
     response.map(|body| {
+        // `made` is the number of the body's bytes that are in memory already.
         let made = match &body {
             Body::Message(message) => message.len(),
             Body::Other(body) => usize::try_from(body.size_hint().lower()).unwrap_or(0),
@@ -96,6 +98,7 @@ impl HttpBody for CountedBody {
             std::task::ready!(this.unsent.poll_stream_send_capacity(cx, &mut this.queued));
         }
 
+        // The trailers of `Body::Success` are in etcd's form already.
         let is_success = matches!(this.body, Body::Success);
         let polled = Pin::new(&mut this.body).poll_frame(cx);
         polled.map_ok(|mut frame| {
@@ -107,6 +110,8 @@ impl HttpBody for CountedBody {
                 if let Some(counter) = &mut this.counter {
                     counter.count(&bytes);
                 }
+                // The chunk takes its bytes over from the body's guard, and counts any that the
+                // guard lacks.
                 UnsentChunk { _claim: this.made.split_off(bytes.len()), bytes }
             })
         })

@@ -55,6 +55,7 @@ pub(crate) async fn read_first_message(
     reader.read_until(&mut body, until).await?;
 
     let held = match intake {
+        // The message has arrived with its prefix, so a wait would save no memory.
         Some(intake) if reader.is_done() => {
             Some(intake.reserve_or_refuse(reader.message_length())?)
         }
@@ -152,6 +153,7 @@ impl MessageReader {
             if self.message_length() > self.bytes_max {
                 return Err(status::message_too_large(self.message_length(), self.bytes_max));
             }
+            // A reader has a limiter only if its call cannot pause to wait for memory.
             if let Some(intake) = &self.intake {
                 self.held = Some(intake.reserve_or_refuse(self.message_length())?);
             }
@@ -296,12 +298,14 @@ fn poll_message(
     held: &OnceLock<RequestMemory>,
     cx: &mut Context<'_>,
 ) -> Poll<Option<Result<Bytes, Status>>> {
+    // `reader` is `None` once the message, or an error, has been returned.
     let Some(reading) = reader else { return Poll::Ready(None) };
 
     while !reading.is_done() {
         let taken = match poll_data(body, cx) {
             Poll::Ready(None) => break,
             Poll::Ready(Some(data)) => data.and_then(|data| reading.push_chunk(data)),
+            // The call stays pending, unless its client stalls while memory is short.
             Poll::Pending => Err(std::task::ready!(reading.poll_stall_timeout(cx))),
         };
         if let Err(status) = taken {
@@ -386,6 +390,8 @@ impl Body for RequestBody {
             if let BodyKind::Stream(kept, max) = form
                 && counter.longest as usize <= *max
             {
+                // The decompressed size is unknown here, so the reservation assumes the highest
+                // ratio.
                 let ratio = if counter.has_compressed { GZIP_RATIO_MAX } else { 0 };
                 let longest = counter.longest as usize;
                 let unpacked =

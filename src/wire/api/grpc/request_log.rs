@@ -77,6 +77,7 @@ impl CallStart {
         }
     }
 
+    /// Writes the line `request stats`. Only a warning calls `names`, for its additional fields.
     fn log_request_stats(
         self,
         member: &Member,
@@ -206,6 +207,7 @@ impl RequestLog<'_> {
 
         self.log_request_stats(DirectMethod::Txn, || {
             let request = request();
+            // The request's count and size cover only the branch that ran.
             let ops = if response.succeeded { &request.success } else { &request.failure };
             let bytes: usize = ops.iter().map(prost::Message::encoded_len).sum();
             let sizes = LoggedCallSizes {
@@ -243,6 +245,8 @@ impl RequestLog<'_> {
         }
     }
 
+    /// Warns about a read that took longer than `slow_apply`. `prefix` names the kind of read, and
+    /// is not a key prefix.
     fn log_slow_read(
         &self,
         prefix: &str,
@@ -257,6 +261,7 @@ impl RequestLog<'_> {
 
         // The metric counts every slow read, even if its warning is suppressed.
         self.member.replica.counters().slow_applies.inc();
+        // Warnings are rate-limited: `unlogged` counts those suppressed since the last one.
         let Some(unlogged) = self.member.slow_lines.try_admit_warning(Instant::now()) else {
             return;
         };
@@ -299,6 +304,7 @@ fn loggable_key_range(key: &[u8], end: &[u8]) -> String {
     text
 }
 
+/// Formats a range request for the log, without the options that are unset.
 fn loggable_range(range: &pb::RangeRequest) -> String {
     let mut text = loggable_key_range(&range.key, &range.range_end);
     for (name, number) in [("limit", range.limit), ("revision", range.revision)] {
@@ -319,6 +325,7 @@ fn loggable_range(range: &pb::RangeRequest) -> String {
     text
 }
 
+/// Formats a txn for the log, without values. A nested txn appears only as its size.
 fn loggable_txn(txn: &pb::TxnRequest) -> String {
     let mut text = String::new();
     for compare in &txn.compare {

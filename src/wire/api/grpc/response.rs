@@ -72,6 +72,7 @@ impl HttpBody for Body {
             Body::Chunks(chunks) => match chunks.poll_next_unpin(cx) {
                 Poll::Pending => Poll::Pending,
                 Poll::Ready(Some(Ok(piece))) => Poll::Ready(Some(Ok(Frame::data(piece)))),
+                // The headers are sent already, so the error goes into the trailers.
                 Poll::Ready(Some(Err(lost))) => {
                     *this = Body::End;
                     Poll::Ready(Some(status::trailers_frame(&lost)))
@@ -142,11 +143,14 @@ pub(crate) async fn respond_chunked<M: Message>(
         return respond_within_budget(&message, budget, share).await;
     }
 
+    // `kind` wraps the message in its variant of `Reply`.
     let mut pieces = match ChunkedEncoder::new(kind(message), bytes) {
         Ok(pieces) => Box::new(pieces),
         Err(status) => return status.into_http(),
     };
 
+    // `share` is memory that the caller has reserved already. The response holds the reservation
+    // until it is sent.
     if let Some(budget) = budget
         && let Some(share) = budget.reserve_unless_held(share, bytes).await
     {

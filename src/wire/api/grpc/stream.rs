@@ -106,6 +106,7 @@ pub(crate) async fn await_stream_termination(
             // The watchers of a stuck member get no events either, and must move to another one.
             let replica = &member.replica;
             let has_leader = replica.status().leader.is_some() && replica.stall().is_none();
+            // A stranded member cannot catch up with its leader, so it has no new events.
             let is_silent = carries_events && replica.is_stranded();
             missed = if has_leader && !is_silent { 0 } else { missed + 1 };
         }

@@ -70,6 +70,7 @@ pub(crate) async fn guard_client_request(
     }
 
     let origin = web.access.allow_origin_header(request.headers());
+    // A browser's preflight request needs only the CORS headers below.
     let mut response = if request.method() == Method::OPTIONS {
         Response::new(Body::empty())
     } else {

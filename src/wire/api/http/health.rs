@@ -53,6 +53,7 @@ pub(crate) async fn serve_health(
     }
 }
 
+/// Returns the first reason for `/health` to fail, or `None` if the member is healthy.
 async fn find_health_problem(member: &Member, query: &QueryString<'_>) -> Option<String> {
     for alarm in member.reader().alarms() {
         // An unknown alarm can be excluded by its number, and is reported as `UNKNOWN`.
@@ -110,10 +111,12 @@ async fn check_client_tls(member: &Member) -> Result<(), String> {
 fn check_reachable_by_peers(member: &Member) -> Result<(), String> {
     let peers = &member.peers;
     let own = member.replica.identity().member;
+    // A member outside a StatefulSet has nothing to check.
     let Some(set) = peers.beacon().statefulset.get() else { return Ok(()) };
 
     let members = member.reader().members();
     let leader = member.replica.status().leader;
+    // The cluster must list this member under this pod's peer URL.
     set.check_listed(own, &members).map_err(|wait| format!("{}; {}", wait.reason, wait.hint))?;
     if peers.awaits_stream_from_etcd(DNS_RESOLUTION_TIMEOUT) {
         return Err("a member with stock etcd does not reach this pod yet".to_owned());
@@ -179,6 +182,7 @@ impl HealthCheck {
         }
     }
 
+    /// Runs the check; the error is the reason that the response gives.
     async fn run(self, member: &Member) -> Result<(), String> {
         let reason = |error: Status| error.message().to_owned();
         match self {
@@ -190,7 +194,9 @@ impl HealthCheck {
                 let is_corrupt = alarms.any(|alarm| alarm.alarm() == pb::AlarmType::Corrupt);
                 if is_corrupt { Err("alarm activated: CORRUPT".to_owned()) } else { Ok(()) }
             }
+            // The argument says whether the read is serializable.
             HealthCheck::SerializableRead => probe_read(member, true).await.map_err(reason),
+            // kat's own readiness conditions have no check names, and are part of this check.
             HealthCheck::LinearizableRead => {
                 check_client_tls(member).await?;
                 probe_read(member, false).await.map_err(reason)?;
@@ -238,6 +244,7 @@ pub(crate) async fn serve_readyz_check(
     run_named_check(&here, "readyz", READYZ_CHECKS, &name, &method, &uri).await
 }
 
+/// Runs the checks that the query does not exclude, and warns about unknown exclusions.
 async fn run_all_checks(
     member: &Member,
     kind: &str,
@@ -275,6 +282,7 @@ async fn run_named_check(
     }
 }
 
+/// Runs `checks`, and builds the response. `kind` is `livez` or `readyz`, and labels the metrics.
 async fn run_checks(
     member: &Member,
     kind: &str,

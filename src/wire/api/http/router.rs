@@ -60,6 +60,8 @@ impl ClientHttpRoutes {
         let path = request.uri().path();
         let is_for_gateway = path.starts_with("/v3/") || path.starts_with("/v3beta/");
         let has_name = client.common_name.as_ref().is_some_and(|name| !name.is_empty());
+        // A certificate gives no permissions through the gateway, so the client gets an error
+        // instead of a call as another user.
         if is_for_gateway && has_name && self.member.reader().is_auth_on() {
             let refused = error_response(StatusCode::BAD_REQUEST, COMMON_NAME_IGNORED_ERROR);
             return refused.map(|body| ResponseBody::Other(tonic::body::Body::new(body)));
@@ -67,6 +69,7 @@ impl ClientHttpRoutes {
 
         let mut request = DrainingBody::wrap_request(request);
         request.extensions_mut().insert(gateway.clone());
+        // Other routes, such as `/metrics`, identify the user by the certificate.
         if !is_for_gateway {
             client.add_to_extensions(request.extensions_mut());
         }
@@ -180,6 +183,7 @@ async fn serve_debug_vars(State(member): MemberExtractor, method: Method) -> Res
     respond(StatusCode::OK, "application/json; charset=utf-8", body.to_string())
 }
 
+/// Serves `/metrics`, compressed with gzip if the client accepts that.
 async fn serve_metrics(State(member): MemberExtractor, request: Request) -> Response {
     // This route needs no login, but only an administrator may learn the names of keys.
     let credentials = Credentials::from_headers(request.headers(), request.extensions());

@@ -89,6 +89,7 @@ impl FrameChecker {
             return self.skip_preface();
         }
 
+        // The rest of a frame that needs no check passes as it arrives.
         if self.unchecked > 0 {
             let bytes = self.unchecked.min(self.received.len());
             self.unchecked -= bytes;
@@ -99,6 +100,7 @@ impl FrameChecker {
         let Some(head) = self.received.first_chunk::<FRAME_HEADER_BYTES>() else { return false };
         let length = usize::from(head[0]) << 16 | usize::from(head[1]) << 8 | usize::from(head[2]);
         let frame_type = head[3];
+        // Only HEADERS frames are checked, and h2 refuses an oversized one itself.
         if frame_type != HEADERS_FRAME_TYPE || length > FRAME_PAYLOAD_BYTES_MAX {
             self.unchecked = FRAME_HEADER_BYTES + length;
             return true;
@@ -114,6 +116,7 @@ impl FrameChecker {
                 self.ready.extend_from_slice(&frame);
             }
             None => {
+                // If the first request needs no change, the later ones are not checked.
                 self.is_done = !self.replaces;
                 self.forward_unchanged(FRAME_HEADER_BYTES + length);
             }
@@ -138,6 +141,7 @@ fn with_valid_authority(frame: &[u8]) -> Option<Vec<u8>> {
     let flags = frame[4];
     let mut begin = FRAME_HEADER_BYTES;
     let mut end = frame.len();
+    // The first byte of the payload is then the length of the padding.
     if flags & PADDED_FLAG != 0 {
         end = end.checked_sub(usize::from(*frame.get(FRAME_HEADER_BYTES)?))?;
         begin += 1;
@@ -200,6 +204,7 @@ impl Filter for AuthorityRewriter {
             let mut read = ReadBuf::new(&mut chunk);
             ready!(Pin::new(&mut *io).poll_read(cx, &mut read))?;
             match read.filled() {
+                // The connection has ended, so an incomplete frame passes unchanged.
                 [] => checker.stop_checking(),
                 bytes => checker.push_received(bytes),
             }

@@ -83,9 +83,11 @@ impl FrameParser {
 
         // Merging only removes bytes, so the write offset never passes the read offset.
         let mut offsets = Offsets { read: start, write: start };
+        // `open` is the last DATA frame, which the next one may still join.
         let mut open: Option<MergeTargetFrame> = None;
         while offsets.read < bytes.len() {
             let unread = bytes.len() - offsets.read;
+            // `left` counts the payload bytes of the current frame that have not passed yet.
             if self.left > 0 {
                 let count = self.left.min(unread);
                 move_bytes_down(bytes, &mut offsets, count);
@@ -134,6 +136,7 @@ impl FrameParser {
             let mut merged = match open.take().filter(has_room) {
                 Some(open) => {
                     offsets.read += FRAME_HEADER_BYTES;
+                    // The merged frame ends the stream if the joining frame does.
                     bytes[open.at + FLAGS_OFFSET] |= flags;
                     open
                 }
@@ -145,6 +148,7 @@ impl FrameParser {
             };
 
             merged.length += self.left;
+            // The first three bytes of a frame's header are its length.
             let [.., high, middle, low] = merged.length.to_be_bytes();
             bytes[merged.at..merged.at + 3].copy_from_slice(&[high, middle, low]);
             open = if flags & END_STREAM_FLAG == 0 { Some(merged) } else { None };
@@ -187,6 +191,7 @@ impl Filter for FrameMerger {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         loop {
+            // The bytes of earlier reads use up the task's budget, so that other tasks get to run.
             while self.uncharged >= BYTES_PER_COOP_UNIT {
                 ready!(coop::poll_proceed(cx)).made_progress();
                 self.uncharged -= BYTES_PER_COOP_UNIT;

@@ -110,6 +110,7 @@ pub(crate) fn find_authority(block: &[u8]) -> Option<AuthorityField> {
             fields.read_integer(5)?;
         } else {
             // A literal value. Its name is an index into a table, or a string if that index is 0.
+            // The index has six bits if the field is added to the table, and otherwise four.
             let name = fields.read_integer(if first & 0x40 != 0 { 6 } else { 4 })?;
             let is_authority = match name {
                 0 => fields.read_string()?.decode()? == AUTHORITY_HEADER_NAME,

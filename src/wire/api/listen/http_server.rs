@@ -61,6 +61,8 @@ struct ConnectionState {
     usage: Arc<ConnectionUsage>,
 }
 
+/// Accepts connections until `stop`, and serves `routes` on each. At the limit `open`, an idle
+/// connection is closed to make room.
 async fn serve_listener(
     listener: Listener,
     routes: axum::Router,
@@ -69,6 +71,7 @@ async fn serve_listener(
     role: Role,
 ) {
     let config = listener.config.clone();
+    // The connections of this listener share one limit on unsent bytes.
     let total = Arc::default();
     let unused = IdleConnectionEvictor::new(role);
 
@@ -117,6 +120,7 @@ async fn serve_connection(
     let service = service_fn(move |request: http::Request<Incoming>| {
         let mut request = LingeringBody::wrap(request);
         let open = OpenRequest::new(&counted);
+        // On HTTP/1, the response counts as pending from now on.
         let due = responses.mark_pending(&request);
         // `drive_connection` closes a connection whose count of received bytes stays low. Here only
         // a request raises the count.
@@ -144,6 +148,7 @@ async fn serve_connection(
     let close = auto::Connection::graceful_shutdown;
 
     let stop = stop.child_token();
+    // The listener evicts an idle connection when it needs the slot for a new one.
     let displaced = async {
         usage.await_eviction().await;
         // Shut down gracefully, so that a call in flight gets its response. A probe must not wait

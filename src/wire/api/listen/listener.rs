@@ -230,6 +230,7 @@ impl Listener {
                     tracing::debug!(%error, "a connection failed before it was served");
                 }
                 Err(error) => {
+                    // Only the first error of a series is logged.
                     if pause == ACCEPT_BACKOFF_MIN {
                         tracing::warn!(%error, "cannot accept connections");
                     }

@@ -66,6 +66,7 @@ async fn serve_with_limit(
     let spawn =
         |connections: &TaskTracker, accepted: AcceptedStream, slot, stop: CancellationToken| {
             accepted.set_user_timeout(PEER_TCP_USER_TIMEOUT);
+            // The socket moves to `runtime`, where `attach` registers it.
             let attach = accepted.detach_from_runtime()?;
             let accepted = {
                 // `runtime` wakes the connection from now on, during the handshake too.
@@ -90,6 +91,7 @@ async fn serve_with_limit(
                     serve_connection(routes, io, client, usage, stop).await;
                     drop(slot);
                 };
+                // The task moves to `runtime` only now, so that raft does not wait for handshakes.
                 served.spawn_on(boxed(serving), &runtime);
             }));
             Ok(())
@@ -98,6 +100,7 @@ async fn serve_with_limit(
     listener.run_accept_loop(stop, || unused.acquire(limit), spawn).await;
 }
 
+/// Serves `routes` on one peer connection, until it closes, is idle for too long, or is evicted.
 async fn serve_connection(
     routes: axum::Router,
     io: Box<dyn AnyIo>,
@@ -111,6 +114,7 @@ async fn serve_connection(
 
     let service = service_fn(move |mut request: http::Request<Incoming>| {
         let open = OpenRequest::new(&counted);
+        // On HTTP/1, the response counts as pending from now on.
         let due = responses.mark_pending(&request);
         if client.is_secured {
             request.extensions_mut().insert(TlsRequestMarker);
@@ -135,6 +139,7 @@ async fn serve_connection(
     let close = auto::Connection::graceful_shutdown;
 
     // `usage` ends connections that are silent.
+    // The maximum count keeps `drive_connection` from closing them for too few bytes.
     let received = AtomicU64::new(u64::MAX);
     tokio::select! {
         () = connection::drive_connection(connection, close, &received, &stop) => {}

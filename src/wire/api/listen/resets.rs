@@ -177,6 +177,7 @@ impl ResetCounter {
             self.since = Instant::now();
         }
         self.count += 1;
+        // `free` is the connection's allowance, and `share` what it has taken from the budget.
         if self.count.min(remembered_max) <= self.free + self.share {
             return true;
         }
@@ -239,6 +240,7 @@ impl ResetGuard {
             }
         }
 
+        // `on_sent` starts a pause when the reset budget is exhausted.
         if let Some(pause) = &mut self.pause {
             ready!(pause.as_mut().poll(cx));
             self.pause = None;
@@ -267,6 +269,7 @@ impl ResetGuard {
         let batch_max = self.resets.batch_frames_max();
         while let Some(FrameHeader { kind, stream, .. }) = self.received.next_header(&mut bytes) {
             self.batch += 1;
+            // Streams are tracked only while the socket's writes are backed up.
             match (kind, &mut self.backlog) {
                 (WINDOW_UPDATE_FRAME_TYPE, _) | (_, None) => {}
                 (RST_STREAM_FRAME_TYPE, Some(backlog)) => {
@@ -276,6 +279,7 @@ impl ResetGuard {
             }
 
             if batch_max <= self.batch && self.is_http2 == Some(true) {
+                // The payload of the batch's last frame still passes.
                 self.received.skip_payload(&mut bytes);
                 break;
             }
@@ -319,6 +323,7 @@ impl Filter for ResetGuard {
     }
 
     fn on_sent(&mut self, mut bytes: &[u8]) {
+        // An HTTP/2 frame begins with a zero byte, and an HTTP/1 response with a letter.
         self.is_http2 = self.is_http2.or(bytes.first().map(|first| *first == 0));
         while self.is_http2 == Some(true)
             && let Some(FrameHeader { kind, flags, stream }) = self.sent.next_header(&mut bytes)
@@ -332,6 +337,7 @@ impl Filter for ResetGuard {
 
             // h2 remembers twice as many streams as may be open.
             if kind == RST_STREAM_FRAME_TYPE && !self.resets.try_count_reset(2 * self.streams_max) {
+                // The reset budget is exhausted, so reading pauses until the count starts again.
                 let end = self.resets.since + RESET_STREAM_RETENTION;
                 self.pause.get_or_insert_with(|| Box::pin(sleep_until(end)));
             }

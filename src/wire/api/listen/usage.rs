@@ -110,6 +110,7 @@ impl IdleConnectionEvictor {
                 continue;
             }
             let state = usage.state.lock();
+            // A connection that is closing cannot be chosen again, but counts towards a flood.
             let handle = if usage.end.is_cancelled() { None } else { Some(usage) };
             if state.open == 0 {
                 unused.push(IdleConnection { stage: state.stage, idle: now - state.since, handle });
@@ -141,6 +142,7 @@ fn choose_connection_to_evict<T: Copy>(unused: &[IdleConnection<T>], role: Role)
     let unserved =
         unused.iter().filter(|connection| connection.stage != ConnectionStage::Used).count();
     let is_flood = many <= unserved;
+    // Metrics and peer listeners have few slots, so they evict sooner.
     let is_pages = role == Role::Pages;
     let idle_for = |min| {
         unused

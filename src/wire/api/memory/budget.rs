@@ -266,6 +266,7 @@ impl BudgetShare {
         self.into_response_with_timeout(chunk.into(), CHUNK_READ_GRACE_PERIOD)
     }
 
+    /// Attaches `content` to this reservation. After `time`, waiting calls may reclaim its memory.
     fn into_response_with_timeout(
         mut self,
         content: UnsentContent,
@@ -302,6 +303,7 @@ impl LargeResponse {
         let mut content = self.0.content.lock();
         let Some((left, share)) = content.as_mut() else { return NextChunk::Reclaimed };
 
+        // Further keys are encoded only after the encoded bytes have been taken.
         if left.encoded.is_empty()
             && let Some(mut pieces) = left.rest.take()
         {
@@ -314,6 +316,7 @@ impl LargeResponse {
         if !left.encoded.is_empty() || left.rest.is_some() {
             return NextChunk::Piece(piece);
         }
+        // Dropping the content releases its memory reservation.
         *content = None;
         NextChunk::Last(piece)
     }

@@ -197,6 +197,7 @@ impl ChunkedEncoder {
             && let Some(PendingKeyValues { before, number, kvs }) = self.lists.front_mut()
         {
             let kv = kvs.next().expect("no list is empty");
+            // `before` has the bytes that precede the list, and is empty after the first key.
             buffer.extend_from_slice(&take(before));
             write_field_header(*number, kv.encoded_len(), &mut buffer);
             kv.encode_raw(&mut buffer);

@@ -122,6 +122,7 @@ impl RequestLimiter {
         // spare memory.
         let unread = bytes.min(stream_window_bytes() as usize);
         if let Some(_paused) = self.try_pause_stream(unread) {
+            // While the stream waits, its window and the frame that was read use memory.
             let _buffered = self.reserve_or_refuse(unread + HTTP2_FRAME_BYTES)?;
             if let Ok(share) = timeout(REQUEST_STALL_TIMEOUT, share).await {
                 return Ok(self.account_request_memory(bytes, Some(share)));
@@ -232,6 +233,7 @@ impl StreamMemory {
         // Every connection may renew its leases and watch a few keys.
         let is_short = own > CONNECTION_BUFFER_BYTES
             && intake.pool.used_bytes(MemoryCategory::Lasting) + more > max;
+        // The pool overestimates idle connections, so the process's real usage decides.
         if is_short && !intake.pool.fits_in_half_limit(more) {
             return Err(refuse_for_memory());
         }

@@ -26,15 +26,19 @@ pub(crate) async fn reserve_json_line(
     AbortOnDropHandle::new(waiting).await.ok()?
 }
 
+/// Waits until `bytes` bytes fit into the pool, and reserves them. Returns `None` if they do not
+/// fit beside the memory that was still held after a timeout.
 async fn await_line_memory(
     pool: Arc<MemoryPool>,
     bytes: usize,
     timeout: Duration,
 ) -> Option<PoolReservation> {
+    // The lock is held during the wait, so that lines get their memory in order.
     let mut stuck = pool.stuck_bytes.lock().await;
     let deadline = Instant::now() + timeout;
     loop {
         let used = pool.used_bytes(MemoryCategory::Large);
+        // The argument is the size of the key index, which this limit ignores.
         let max = pool.large_request_bytes_max(0);
         // Half of the limit stays free for a large response.
         let fits_beside = |used| bytes <= max && (used == 0 || used + bytes <= max / 2);

@@ -199,8 +199,10 @@ impl UnsentBytes {
         }
     }
 
+    /// Stops counting `bytes` bytes as unsent, and wakes the requests and streams that may go on.
     fn subtract(&self, bytes: usize) {
         let before = self.bytes.fetch_sub(bytes, Ordering::SeqCst);
+        // Only the bytes beyond the connection's allowance count in the shared total.
         let beyond = before.saturating_sub(self.free_bytes.max(before - bytes));
         if beyond > 0 {
             self.total.bytes.fetch_sub(beyond, Ordering::Relaxed);

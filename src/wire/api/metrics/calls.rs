@@ -177,6 +177,7 @@ struct CallMetricFamilies {
 }
 
 impl CallMetricFamilies {
+    /// Registers the families. Only extensive metrics have `grpc_server_handling_seconds`.
     fn new(registry: &Registry, is_extensive: bool) -> CallMetricFamilies {
         const LABELS: &[&str] = &["grpc_type", "grpc_service", "grpc_method"];
         const WITH_CODE: &[&str] = &["grpc_type", "grpc_service", "grpc_method", "grpc_code"];
@@ -213,6 +214,7 @@ impl CallMetricFamilies {
         }
     }
 
+    /// Creates the series of one method, so that its calls need not look up labels.
     fn method_metrics(&self, method: &'static Method) -> MethodMetrics {
         let grpc_type = match method.kind {
             StreamingKind::Unary => "unary",
@@ -225,6 +227,7 @@ impl CallMetricFamilies {
             .iter()
             .map(|code| self.handled.with_label_values(&[grpc_type, service, name, code]));
 
+        // Each element is a pair of histograms: for failures, and for successes.
         let mut seconds = Vec::new();
         if has_latency_histogram(method) {
             // etcd names a request by its message.

@@ -154,6 +154,7 @@ fn alarm_metric(replica: &Replica) -> Option<MetricFamily> {
 /// The ids and versions of this member and its cluster.
 fn identity_metrics(replica: &Replica) -> Vec<MetricFamily> {
     let id = format!("{:x}", replica.identity().member.0);
+    // Such a gauge is always 1; its label carries the information.
     let named = |name, help, label, value: String| {
         metric_family(name, help, MetricType::GAUGE, vec![gauge_sample(&[(label, value)], 1_u64)])
     };
@@ -183,6 +184,7 @@ fn identity_metrics(replica: &Replica) -> Vec<MetricFamily> {
     families.push(metric_family(name, help, MetricType::GAUGE, known.collect()));
 
     if let Some(version) = replica.reader().cluster_version() {
+        // The label has only the major and the minor version.
         let short = version.rsplit_once('.').map_or(&version[..], |(short, _)| short);
         families.push(named(
             "etcd_cluster_version",
@@ -217,6 +219,7 @@ fn os_metrics() -> Vec<MetricFamily> {
         families.push(gauge_family("os_fd_limit", "Limit of open files.", limit));
     }
 
+    // `None` means that there is no limit.
     let memory = limit(rustix::process::Resource::As).unwrap_or(u64::MAX);
     let name = "process_virtual_memory_max_bytes";
     let help = "Limit of virtual memory, in bytes.";

@@ -100,6 +100,7 @@ impl Metrics {
         registry.register(Box::new(process)).expect("no other has these names");
 
         let count = |name, help| counters(on, name, help, &[]).with_label_values::<&str>(&[]);
+        // A histogram has `steps` buckets, whose bounds double from `first` seconds.
         let times = |name, help, first, steps| {
             histograms(on, name, help, doubling(first, steps), &[]).with_label_values::<&str>(&[])
         };

@@ -112,6 +112,7 @@ impl AuthService {
         self.member.reader().may_administer(&caller)?;
 
         let cost = self.member.options.bcrypt_cost;
+        // `stored` is the user's current hash. It is kept only if it has the configured cost.
         let stored = self.member.reader().password_mark(user).unwrap_or_default();
         let stored = String::from_utf8_lossy(&stored).into_owned();
         let has_cost = stored.parse().is_ok_and(|hash: bcrypt::HashParts| hash.get_cost() == cost);
@@ -126,6 +127,8 @@ impl AuthService {
             .map_err(|error| Status::internal(error.to_string()))
     }
 
+    /// Returns whether `password` matches the bcrypt `hash`. A password that was verified before
+    /// skips the queue and bcrypt.
     async fn verify_password(
         &self,
         name: &str,
@@ -166,6 +169,7 @@ impl AuthService {
         password: String,
         auth_revision: u64,
     ) -> Result<Option<pb::AuthenticateResponse>, Status> {
+        // Only a simple token has a random prefix; a JWT is signed below.
         let prefix = match self.member.options.tokens {
             TokenKind::Simple(_) => random_token_prefix(),
             TokenKind::Signed(_) | TokenKind::None => String::new(),
@@ -261,6 +265,7 @@ serve! {
             request: Request<pb::AuthenticateRequest>,
         ) -> ServiceResult<pb::AuthenticateResponse> {
             let connection = connection_number(&request);
+            // kat's own commands set this header, so that `top` does not list their logins.
             let is_command = request.metadata().contains_key("kat-command");
             let tally = SharedTally::from_request(&request);
             let pb::AuthenticateRequest { name, password } = request.into_inner();

@@ -31,6 +31,7 @@ pub(crate) fn encode_watch_responses(
     is_compressed: bool,
 ) -> EncodedChunkStream {
     let mut responses = Box::pin(responses.fuse());
+    // `large` has the remaining chunks of the large response that is being sent.
     let mut large = None::<EncodedChunkStream>;
     let small_max = if member.pool.is_some() {
         MEMORY_LIMITED_CHUNK_BYTES
@@ -61,6 +62,7 @@ pub(crate) fn encode_watch_responses(
                 Poll::Pending => return Poll::Pending,
             };
 
+            // Without `rows`, all events are in memory; otherwise they are read from the store.
             if let Ok(OutgoingResponse { response, rows: None }) = &outgoing
                 && let bytes = response.encoded_len()
                 && bytes <= small_max
@@ -103,6 +105,7 @@ fn encode_large_response(
     let mut buffer = begin_grpc_message(bytes, 0)?;
     response.encode_raw(&mut buffer);
 
+    // `rows` stands for events that are read from the store while they are sent.
     let Some(rows) = rows else {
         let copies = member.pool.is_some();
         let encoder = EventChunkEncoder { events, buffer, parts: VecDeque::new(), copies };
@@ -150,6 +153,7 @@ impl Iterator for EventChunkEncoder {
             return if rest.is_empty() { None } else { Some(rest) };
         };
 
+        // Under a memory limit the chunk is a copy, so that the connection holds no whole value.
         let chunk = if self.copies { take_chunk(&mut part) } else { std::mem::take(&mut part) };
         if !part.is_empty() {
             self.parts.push_front(part);

@@ -53,6 +53,7 @@ impl Member {
         while let Some(unsent) = unsent
             && unsent.is_backed_up()
         {
+            // Other calls must not wait for this memory while the client does not read.
             drop(share);
             unsent.await_send_capacity().await;
             share = self.budget.reserve(bytes).await;

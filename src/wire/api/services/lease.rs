@@ -92,6 +92,7 @@ impl Lease for LeaseService {
         self.member.require_authenticated_caller(&credentials).await?;
         self.member.check_storage_quota(&credentials, &store::Request::LeaseGrant(grant)).await?;
 
+        // The proposer fixes the TTL and the ID, so that all members apply the same grant.
         grant.ttl = grant.ttl.max(self.member.options.lease_ttl_min);
         if grant.id == 0 {
             grant.id = random_lease_id();
@@ -119,6 +120,8 @@ impl Lease for LeaseService {
             // for it.
             let bytes = member.reader().estimate_revocation(LeaseId(revoke.id)).applier_bytes;
             let bytes = match member.exceeded_request_memory_limit(bytes) {
+                // The reservation stays an eighth below the current limit, which changes with the
+                // load.
                 Some(room) => room - room / 8,
                 None => bytes,
             };
@@ -174,6 +177,7 @@ impl Lease for LeaseService {
         let mut found = leader::time_to_live(&self.member, LeaseId(id)).await?;
 
         let mut share = None;
+        // The leader reports only the TTL. The lease may end before this member lists its keys.
         if keys && let Some(response) = found.take() {
             let (list, reserved) =
                 self.list_lease_keys(&credentials, LeaseId(id), unsent.as_deref()).await?;
@@ -181,6 +185,7 @@ impl Lease for LeaseService {
             share = reserved;
         }
 
+        // As in etcd, an unknown lease is no error, but has the TTL -1.
         let missing = pb::LeaseTimeToLiveResponse { id, ttl: -1, ..Default::default() };
         let mut response = found.unwrap_or(missing);
         response.header = self.member.current_response_header();
@@ -203,6 +208,7 @@ impl Lease for LeaseService {
 
         let list = move |reader: &Reader| {
             let leases = replica.leases();
+            // The caller must be allowed to read the keys of every lease.
             if reader.is_auth_on() {
                 leases.iter().try_for_each(|id| reader.may_use(&caller, *id, Access::Read))?;
             }
@@ -232,6 +238,7 @@ struct KeepAliveClient {
     tally: SharedTally,
 }
 
+/// Serves one request of a keep-alive stream, and counts it in the metrics and the load.
 async fn serve_keep_alive(
     member: &Member,
     call: &MethodMetrics,
@@ -269,6 +276,7 @@ async fn renew_if_permitted(
 ) -> Result<i64, Status> {
     let renewed = match authorize_lease_access(member, credentials, id, Access::Write).await {
         Ok(caller) => {
+            // With `None`, the leader checks no permissions.
             let user = if caller.is_agent { None } else { Some(caller.user.as_str()) };
             leader::renew_lease(member, id, user).await
         }

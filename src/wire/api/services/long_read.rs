@@ -82,9 +82,11 @@ pub(crate) async fn spawn_chunk_read<M: Send + 'static, T: Send + 'static>(
 ) -> Result<T, Status> {
     let flow = Flow::current();
     let meter = Meter::of_call();
+    // The thread charges its CPU time to this call.
     let payer = meter.clone();
     let task = tokio::spawn(flow.scope(async move {
         let memory = memory.await;
+        // The slot is taken after the memory, so that no slot is held during that wait.
         let running = UNPACED_READ_LANE.enter(flow, 1).await;
         spawn_blocking(payer.wrap(move || {
             let result = work(memory);

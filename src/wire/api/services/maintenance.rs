@@ -136,6 +136,8 @@ impl Maintenance for MaintenanceService {
         self.member.check_admin(&Credentials::from_request(&request)).await?;
 
         let closed = |_closed| Status::from(refusals::STOPPED);
+        // Only one call waits in the uncancellable task; further calls wait here, and end with
+        // their clients.
         let next = Arc::clone(&self.next_defragmentation).acquire_owned().await.map_err(closed)?;
 
         let member = Arc::clone(&self.member);
@@ -244,6 +246,7 @@ impl Maintenance for MaintenanceService {
         }
 
         let pb::DowngradeRequest { action, version } = request.into_inner();
+        // `None` proposes nothing, and an empty version cancels the downgrade.
         let target = match DowngradeAction::try_from(action) {
             Ok(DowngradeAction::Validate) => {
                 self.validate_downgrade_target(&version).await?;
@@ -286,6 +289,7 @@ async fn propose_alarm(
     };
 
     let mut reply = propose(request).await?;
+    // In the log, member 0 matches only itself, so each member's alarm needs a proposal.
     if disarms_all_members(&request) {
         for pb::AlarmMember { member_id, alarm } in member.reader().alarms() {
             if alarm == request.alarm {
@@ -312,7 +316,9 @@ async fn defragment(member: &Member) -> Result<(), Status> {
     tokio::time::timeout(Duration::from_secs(60), purged).await.ok();
     loop {
         let began = std::time::Instant::now();
+        // The store is frozen while a snapshot or a long read keeps deleted rows from being freed.
         let was_frozen = member.reader().is_frozen();
+        // `false` means that the disk has too little space.
         let is_done = member.replica.defragment().await;
 
         // The engine's own threads do this work, so charge its duration instead of CPU time.

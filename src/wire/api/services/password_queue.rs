@@ -124,6 +124,8 @@ impl Drop for HashPermit {
 }
 
 impl HashQueueState {
+    /// Queues a caller, and returns the receiver of its permit. Fails if the queue of this user and
+    /// connection is full.
     fn enqueue_waiter(
         &mut self,
         user: &str,
@@ -132,6 +134,7 @@ impl HashQueueState {
         let user_queue = self.users.entry(user.to_owned()).or_default();
         let waiting = user_queue.connections.entry(connection).or_default();
 
+        // Cancelled callers stay in the queue, and must not cause a refusal.
         if waiting.len() >= WAITERS_PER_CONNECTION_MAX {
             waiting.retain(|caller| !caller.is_closed());
         }

@@ -65,7 +65,9 @@ impl<'a> QuorumCheck<'a> {
             return Ok(());
         }
 
+        // No member has the ID 0, so this counts all voters.
         let (voters, _) = self.count_voters_without(0);
+        // The removed member is assumed to be one of the connected voters.
         if self.connected_voter_count().saturating_sub(1) < majority(voters - 1) {
             return Err(status::UNHEALTHY);
         }

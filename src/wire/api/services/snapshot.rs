@@ -177,6 +177,7 @@ impl Stream for SnapshotResponseStream {
     }
 }
 
+/// Writes the snapshot file and then its hash to `out`, and blocks while that queue is full.
 fn send_snapshot(member: &Member, encoding: SnapshotEncoding, out: &mpsc::Sender<EncodedBatch>) {
     let metrics = member.metrics.calls.get("/etcdserverpb.Maintenance/Snapshot");
     let mut splitter = SnapshotChunker::new(out.clone(), encoding, metrics.sent.clone());
@@ -253,6 +254,7 @@ impl SnapshotChunker {
             self.sent_messages.inc();
         }
 
+        // The CPU time is charged for each batch, not only at the end of the snapshot.
         Meter::settle();
         self.out.blocking_send(Ok(batch.into())).map_err(|_closed| io::ErrorKind::BrokenPipe.into())
     }

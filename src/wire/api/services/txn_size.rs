@@ -40,6 +40,8 @@ pub(crate) fn check_encoded_txn(message: &[u8], ops_max: usize) -> Result<usize,
     }
 }
 
+/// Returns whether a list of an encoded txn exceeds `ops_max`, or all lists together exceed `left`,
+/// which is reduced by their length. Descends `depth` levels into nested txns.
 fn has_too_many_ops(txn: &[u8], ops_max: usize, left: &mut usize, depth: usize) -> bool {
     let mut counts = [0_usize; 3];
     let lists = LengthDelimitedFields(txn)

@@ -141,6 +141,7 @@ impl Jwt {
             serde_json::from_slice(&JWT_BASE64.decode(part).ok()?).ok()
         };
 
+        // The configuration chooses the signing method, not the token.
         if read(header)?.get("alg")?.as_str()? != self.method {
             return None;
         }
@@ -151,6 +152,7 @@ impl Jwt {
 
         let claims = read(claims)?;
         // Zero means no limit.
+        // The outer `None` rejects a token whose claim is not a number.
         let time = |name: &str| {
             let Some(time) = claims.get(name) else { return Some(None) };
             let time = time.as_f64()?;

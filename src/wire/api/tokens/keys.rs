@@ -158,6 +158,8 @@ fn asymmetric_keys<K: Send + Sync + 'static, S: SignatureEncoding + 'static>(
     JwtKeys { sign, verify: Box::new(verify) }
 }
 
+/// Reads RSA key files. `keys` builds the functions of the crate `rsa`, and `padding` names the
+/// same scheme for `ring`.
 fn read_rsa_keys(
     public: &[u8],
     private: &[u8],
@@ -165,6 +167,7 @@ fn read_rsa_keys(
     padding: &'static dyn RsaEncoding,
 ) -> Result<JwtKeys, BadKeys> {
     let read_public = |der: &[u8]| {
+        // The file may hold a certificate instead of a bare key.
         let spki = certified_key(der).unwrap_or_else(|| der.to_owned());
         let key = RsaPublicKey::from_public_key_der(&spki);
         key.or_else(|_| RsaPublicKey::from_pkcs1_der(der))
@@ -180,6 +183,7 @@ fn read_rsa_keys(
     let (public, private) = read_key_pair(public, private, read_public, read_private, half)?;
 
     Ok(match private.as_ref().and_then(|key| ring_rsa_sign_fn(key, padding)) {
+        // `ring` signs in constant time, so the crate `rsa` only verifies.
         Some(sign) => JwtKeys { sign, ..keys(public, None) },
         None => keys(public, private),
     })
@@ -234,6 +238,7 @@ macro_rules! curve {
                 private: &[u8],
             ) -> Option<Result<JwtKeys, BadKeys>> {
                 let read_public = |der: &[u8]| {
+                    // The file may hold a certificate instead of a bare key.
                     let spki = certified_key(der).unwrap_or_else(|| der.to_owned());
                     PublicKey::from_public_key_der(&spki)
                         .map_err(|_other| bad_keys_error(WRONG_CURVE_ERROR))
@@ -246,6 +251,7 @@ macro_rules! curve {
 
                 let half = SecretKey::public_key;
                 match read_key_pair(public, private, read_public, read_private, half) {
+                    // The caller then tries the next curve.
                     Err(BadKeys(why)) if why == WRONG_CURVE_ERROR => None,
                     Err(why) => Some(Err(why)),
                     // As in etcd, this is an error only when a token is signed.
@@ -316,6 +322,7 @@ fn hmac_keys<M: Mac + KeyInit + Clone + Send + Sync + 'static>(
     };
 
     let verify = mac.clone();
+    // The closure owns the secret, so `()` stands in for the private key.
     let sign = move |(): &(), text: &[u8]| Some(mac(text).finalize().into_bytes().to_vec());
     Ok(JwtKeys {
         sign: make_sign_fn(Some(()), sign),

@@ -143,6 +143,7 @@ impl Backends {
 
         for url in urls {
             if all.iter().all(|(backend, _)| backend.url != *url) {
+                // `left` is cancelled when the open calls to this member must end.
                 let left = CancellationToken::new();
                 let health = BackendHealth { state: State::Unknown, since: Instant::now(), left };
                 let backend = Arc::new(Backend { url: url.clone(), health: Mutex::new(health) });
@@ -152,6 +153,7 @@ impl Backends {
             }
         }
 
+        // A URL was removed, or one was added.
         kept != before || kept != all.len()
     }
 
@@ -196,6 +198,7 @@ impl Backends {
         self.record_state_at(backend, state, why, Instant::now());
     }
 
+    /// Works like `record_state`, with `now` as the current time.
     fn record_state_at(&self, backend: &Backend, state: State, why: &str, now: Instant) {
         let mut health = backend.health.lock();
         let former = health.replace_state(state, now);
@@ -216,6 +219,7 @@ impl Backends {
             for (other, _) in self.all.lock().iter() {
                 let mut health = other.health.lock();
                 if health.state.is_down() && health.has_lasted_failover_delay(now) {
+                    // This ends the member's open calls; later calls get a new token.
                     std::mem::take(&mut health.left).cancel();
                 }
             }
@@ -282,6 +286,7 @@ impl BackendProber {
             Ok(Err(why)) => (State::Failing, why.message().to_owned()),
         };
 
+        // The member itself has answered, so its connection is kept for the next probe.
         self.channel = Some(channel);
         self.may_be_opaque = false;
         (state, why)
@@ -304,6 +309,7 @@ impl BackendProber {
     }
 }
 
+/// Probes one member and records its state, until the task is aborted.
 async fn keep_probing(backends: Weak<Backends>, mut prober: BackendProber) {
     let backend = Arc::clone(&prober.backend);
     let report = |state, why: &str| {
@@ -313,6 +319,7 @@ async fn keep_probing(backends: Weak<Backends>, mut prober: BackendProber) {
     };
     let mut pause = PROBE_EVERY;
     loop {
+        // States are ordered from best to worst, so a slow probe never improves the state.
         let on_late = || report(backend.state().max(State::Late), "it responds slowly");
         let (state, why) = prober.probe(on_late).await;
         report(state, &why);

@@ -83,11 +83,13 @@ impl Forwarder {
             for backend in &ranked {
                 match self.send_to_backend(backend, &head, body.begin_attempt()).await {
                     Ok(response) => return Ok(response),
+                    // `end_attempt` returns whether the call can safely be sent again.
                     Err(failed) if body.end_attempt(failed.is_refused) => status = failed.status,
                     Err(failed) => return Err(failed.status),
                 }
             }
 
+            // Learners would refuse the call again, so it waits only if there is a voter.
             let has_voter = ranked.iter().any(|backend| backend.state() != State::Learner);
             if !has_voter || begin.elapsed() >= AVAILABLE_MEMBER_TIMEOUT {
                 return Err(status);
@@ -96,6 +98,8 @@ impl Forwarder {
         }
     }
 
+    /// Makes one attempt to forward a call to `backend`, and records what a failure shows about
+    /// that member's state.
     async fn send_to_backend(
         &self,
         backend: &Arc<Backend>,
@@ -103,6 +107,7 @@ impl Forwarder {
         body: Body,
     ) -> Result<Response, AttemptFailure> {
         let endpoint = &backend.url;
+        // `is_refused` says that the member has certainly not executed the call.
         let failed = |why: &str, is_refused| AttemptFailure {
             status: Status::unavailable(format!("{endpoint}: {why}")),
             is_refused,
@@ -111,6 +116,8 @@ impl Forwarder {
         let path = head.uri.path_and_query().map_or("/", |path| path.as_str());
         let mut request = Request::from_parts(head.clone(), body);
         *request.uri_mut() = page(endpoint, path).map_err(|why| failed(&why.to_string(), true))?;
+        // `left` ends the call when the proxy abandons the member. A Maintenance call concerns this
+        // very member, so its token is never cancelled.
         let stays = path.starts_with(MAINTENANCE_PATH_PREFIX);
         let left = if stays { CancellationToken::new() } else { backend.left() };
 
@@ -125,6 +132,7 @@ impl Forwarder {
             }
         };
 
+        // A member sends these errors before it executes a call, so another member may get it.
         let refusals = [(NOT_FOR_LEARNER, State::Learner), (NOT_SERVING_YET, State::Failing)];
         if let Some(status) = Status::from_header_map(response.headers())
             && let Some((_, state)) =
@@ -241,10 +249,12 @@ impl hyper::body::Body for RelayedBody {
                 FAILOVER_MESSAGE.to_owned()
             }
             Poll::Ready(Some(Err(why))) => root_cause_text(&why),
+            // The proxy has abandoned the member, because it is down and another one serves.
             Poll::Pending if self.left.as_mut().poll(cx).is_ready() => FAILOVER_MESSAGE.to_owned(),
             Poll::Pending => return Poll::Pending,
         };
 
+        // The proxy drops the member's stream, and ends the call with trailers of its own.
         self.body = None;
         let mut trailers = HeaderMap::new();
         let status = Status::unavailable(format!("{}: {why}", self.backend.url));

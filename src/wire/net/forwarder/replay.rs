@@ -78,10 +78,12 @@ impl hyper::body::Body for AttemptBody {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
         let mut recording = self.recording.lock();
+        // The body of an ended attempt must not take chunks from the next attempt.
         if recording.attempt != self.number {
             return Poll::Ready(Some(Err(axum::Error::new("the call has left this member"))));
         }
 
+        // The chunks that earlier attempts have read come first.
         if let Some(chunk) = recording.chunks.get(recording.read).cloned() {
             recording.read += 1;
             return Poll::Ready(Some(Ok(Frame::data(chunk))));

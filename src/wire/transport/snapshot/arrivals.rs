@@ -58,6 +58,7 @@ impl IncomingSnapshots {
         {
             let mut last = self.last.lock();
             let (last_term, last_end) = &*last;
+            // A running transfer holds the only permit.
             let is_running = self.turn.available_permits() == 0;
             if is_running && *last_term > term {
                 return None;

@@ -117,6 +117,7 @@ pub(crate) async fn serve_snapshot(
     let is_etcd =
         local.replica.reader().is_compatible() && !head.headers.contains_key(STORE_BYTES_HEADER);
     let size = if is_etcd { 0 } else { declared_size(&head.headers).inspect_err(log)? };
+    // `disk` is the space that the snapshot needs with its values compressed.
     let disk = header_text(&head.headers, &DISK_BYTES_HEADER)
         .and_then(|bytes| bytes.parse().ok())
         .unwrap_or(size);
@@ -140,7 +141,9 @@ pub(crate) async fn serve_snapshot(
 
     // Check the space only now, after the previous snapshot has released its space.
     let room = &local.arrivals.room;
+    // The claim shows other users of the disk that the free space is needed.
     let _claim = room.claim();
+    // No bytes of the snapshot are written yet.
     let fits = room.ensure_fits(disk, 0, || local.replica.reader().free_bytes());
     end.run_until_cancelled(fits).await.ok_or_else(busy)?.inspect_err(log)?;
 
@@ -169,6 +172,7 @@ pub(crate) async fn serve_snapshot(
     // A newer snapshot cancels the download. That closes the channel, and the import rejects
     // the incomplete stream.
     let received = end.run_until_cancelled(download.receive_chunks(input, out)).await;
+    // Failures are counted to limit the transfers of a snapshot that cannot be used.
     let count = |why: &io::Error| {
         let reader = local.replica.reader();
         let is_voter = reader.voters().contains(&local.id());
@@ -310,6 +314,7 @@ impl SnapshotDownload {
         // Raft decides only now, because the log may have caught up during the import.
         let decision = local.replica.install(received).await;
         let decision = decision.map_err(|_dropped| io::Error::other("the member is stopping"))?;
+        // Raft returns a snapshot that it does not need, so that its data can be discarded.
         if let Err(refused) = decision {
             tracing::info!("the received snapshot is not needed: this member has its entries");
             let replica = local.replica.clone();

@@ -73,6 +73,7 @@ impl SnapshotDiskSpace {
         // The engine has used a part of the margin by now, as intended.
         let least = if arrived == 0 { needed } else { needed - engine_overhead_bytes(arrived) };
 
+        // The callbacks are copied, so that the lock is not held while they run.
         let owners = self.free_space.lock().clone();
         for free_space in owners {
             if least <= free() {
@@ -88,6 +89,7 @@ impl SnapshotDiskSpace {
             return Ok(());
         }
 
+        // This wakes `Transport::refused_snapshot` with the number of missing bytes.
         self.lacking.send_replace(least - free);
         let [size, needed, free] = [size, least, free].map(units::size);
         let text = format!(

@@ -206,6 +206,7 @@ async fn post_snapshot(
     let answer = answer.inspect_err(|_why| urls.on_url_failed(&url))?;
 
     if answer.status == StatusCode::NO_CONTENT {
+        // The thread that has read the store returns the number of bytes.
         return thread.await?;
     }
 

@@ -69,6 +69,7 @@ pub(crate) fn start_store_stream(
             out.blocking_send(Ok(piece)).map_err(|_closed| io::ErrorKind::BrokenPipe.into())
         };
 
+        // `read_whole` turns damage into an error, so that a transfer cannot crash the member.
         let written = replica.read_whole(|reader| write_store_chunks(reader, form, send)).flatten();
         if let Err(error) = &written
             && !out.is_closed()
@@ -82,6 +83,7 @@ pub(crate) fn start_store_stream(
     Ok(StoreStream { pieces, thread })
 }
 
+/// Encodes the store in the format `form`, and passes it to `send` in chunks.
 fn write_store_chunks(
     reader: &Reader,
     form: StoreTransferFormat,
@@ -96,6 +98,8 @@ fn write_store_chunks(
         }
         // etcd takes the position and the members from the message, and the rest from the database.
         StoreTransferFormat::Etcd(mut message) => {
+            // The closure gets the state that is exported, so that the message describes the same
+            // state, and returns the writer for the database.
             let written = reader.export_for_etcd(|view| {
                 message.snapshot = Some(view.raft_snapshot());
                 write_length_prefixed(&message, &mut splitter.chunk);
