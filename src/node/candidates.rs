@@ -85,6 +85,8 @@ pub(super) async fn remove_stale_keys(
 ) -> Result<(), Error> {
     let all = list_election_keys(store).await?;
     let own = Some(AgentId::from_member_or_random(Some(member)));
+    // `held` is the key with which this node led in an earlier run. Its other keys have its agent
+    // id in their lease id, and its name as their value.
     let is_own = |kv: &&KV| {
         let is_held =
             |held: &ElectionKey| held.key == kv.key && held.create_revision == kv.version.0;
@@ -118,6 +120,7 @@ pub(super) async fn remove_stale_keys(
 pub(super) async fn withdraw_from_election(local: &NodeContext, member: &Member) {
     let store = &*local.state;
     let node = member.name.as_str();
+    // A key without an agent id, as before 0.5.0, is matched by the node name alone.
     let is_of_member = |kv: &KV| {
         kv.value == node.as_bytes()
             && AgentId::from_election_key(&kv.key)

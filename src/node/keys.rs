@@ -153,6 +153,8 @@ pub(super) async fn repair_cluster_keys(
         }
 
         let has_other_uid = found.uid.as_ref().is_some_and(|kv| kv.value != uid.as_bytes());
+        // A configuration is foreign if it names another cluster's UID, or names none and has
+        // arrived together with another UID key.
         let is_foreign = match uid_in_config {
             Some(uid_in_config) => uid_in_config != *uid,
             None => is_new_without_uid && has_other_uid,
@@ -160,6 +162,7 @@ pub(super) async fn repair_cluster_keys(
         if is_foreign {
             newest.clone_into(&mut config);
         }
+        // An accepted value keeps its exact text, so that the comparison below does not rewrite it.
         let stored = match &found.config {
             Some(kv) if !is_foreign => value_text(kv),
             _ => config_with_uid(&config, uid),
@@ -172,6 +175,9 @@ pub(super) async fn repair_cluster_keys(
             (CLUSTER_NAME_KEY, name, &found.name),
             (CLUSTER_CONFIG_KEY, &stored, &found.config),
         ] {
+            // Revision 0 requires that the key is still missing. Only the KAT Leader reverts a
+            // changed value, so that nodes with different copies do not keep overwriting each
+            // other.
             let expected_version = match existing {
                 None => Revision(0),
                 Some(kv) if is_leader && value_text(kv) != *value => kv.version,
@@ -240,6 +246,7 @@ pub(super) async fn create_if_absent(
                 }
                 return Ok(found);
             }
+            // A client has deleted the UID between the transaction and the read.
             Ok(None) => {}
             Err(error) if error.is_unavailable() && attempt < TXN_ATTEMPTS_MAX => {
                 tracing::debug!(%error, attempt, "storing the cluster's keys again");

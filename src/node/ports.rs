@@ -71,6 +71,7 @@ impl Ports {
         bound: &[SocketAddr],
         awaited: &[IpAddr],
     ) -> Result<Ports, Report> {
+        // Each place is an address, and whether its listener uses TLS.
         let new = |mut places: Vec<(SocketAddr, bool)>| {
             places.retain(|(address, _)| !bound.contains(address));
             places
@@ -140,6 +141,7 @@ async fn bind_all(
 ) -> Result<Vec<BoundListener>, Report> {
     let mut bound: Vec<BoundListener> = Vec::new();
     for (at, (address, is_secure)) in places.iter().enumerate() {
+        // A repeated address is bound once, because a second bind would find it in use.
         if places[..at].iter().any(|(before, _)| before == address) {
             continue;
         }
@@ -187,6 +189,7 @@ fn stop_advice(process: u32) -> String {
     format!("stop that process: kill {process}")
 }
 
+/// Returns the error for an address that cannot be bound, naming the process that uses it if known.
 fn bind_error(address: SocketAddr, why: &io::Error) -> Report {
     match why.kind() {
         io::ErrorKind::PermissionDenied => {
@@ -218,6 +221,7 @@ fn bind_error(address: SocketAddr, why: &io::Error) -> Report {
 
 /// Returns the id and name of the process that listens on a port, if this user may see it.
 fn process_on_port(port: u16) -> Option<(u32, String)> {
+    // In these tables, column 1 is the local address with a hex port, 3 the state, and 9 the inode.
     let inode = ["/proc/net/tcp", "/proc/net/tcp6"].iter().find_map(|table| {
         fs::read_to_string(table).ok()?.lines().skip(1).find_map(|line| {
             let columns: Vec<&str> = line.split_whitespace().collect();
@@ -230,6 +234,7 @@ fn process_on_port(port: u16) -> Option<(u32, String)> {
         })
     })?;
 
+    // The owner of the socket has a file descriptor that links to its inode.
     for process in fs::read_dir("/proc").ok()?.flatten() {
         let name = process.file_name().to_string_lossy().into_owned();
         let Ok(number) = name.parse::<u32>() else { continue };

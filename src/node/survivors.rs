@@ -137,6 +137,7 @@ async fn serve_unauthenticated_position(
     let data_dir = local.paths.data_dir.clone();
     let read = spawn_blocking(move || lineage::read_predecessor_ids(&data_dir));
     let predecessors = read.await.unwrap_or_default();
+    // The position and the promise are zero, so that the caller learns nothing about the log.
     let position = LogPosition::new((LogIndex(0), Term(0)), 0, None);
     Ok(Json(PositionResponse {
         cluster,
@@ -158,6 +159,7 @@ fn cluster_relation(local: &NodeContext, asking: &str) -> ClusterRelation {
     }
 }
 
+/// Responds with this member's log position, and its relation to the cluster with the id `asking`.
 async fn serve_log_position(
     State(local): State<NodeContext>,
     UrlPath(asking): UrlPath<String>,
@@ -177,6 +179,7 @@ async fn serve_log_position(
     let (written, predecessors) = spawn_blocking(read).await.unwrap_or_default();
     let position = LogPosition::new(last, replica.reader().revision(), written);
 
+    // The query string is the caller's member id in hex.
     let member = uri.query().and_then(|id| u64::from_str_radix(id, 16).ok()).unwrap_or_default();
     let (term, index) = local.peers.promised(MemberId(member));
     Ok(Json(PositionResponse {
@@ -302,6 +305,8 @@ impl RecoveryAdvice {
         let up = of(ClusterRelation::Same).filter(|(other, _)| is_voter(other)).count();
         let has_quorum = up + usize::from(has_vote && !is_refused) > voters / 2;
 
+        // `newest` is the responding member of this cluster with the most recent log. `newer` is
+        // that member only if it is ahead of this node.
         let newest =
             of(ClusterRelation::Same).max_by_key(|(_, answer)| answer.position.term_and_index());
         let newer = newest

@@ -24,6 +24,8 @@ pub(super) fn record_member_names(local: &NodeContext) -> bool {
     let mut has_changed = false;
     let noted = local.access.update_access_file(|saved| {
         let before = saved.members.clone();
+        // A recovery or a restore gives the cluster a new id. The names of its former members are
+        // forgotten, so that they are not revoked.
         if saved.cluster != cluster {
             saved.cluster = cluster;
             saved.members = BTreeMap::new();
@@ -68,6 +70,8 @@ pub(super) fn revoke_removed_members(
     local.access.update_access_file(|saved| {
         for (id, known) in &mut saved.members {
             let admitted = joined.get(id);
+            // The key of a member that stays is needed to spare it if a removed member has its
+            // name.
             let key = if *id == own_id {
                 own_key.clone()
             } else {
@@ -85,11 +89,13 @@ pub(super) fn revoke_removed_members(
             }
         }
 
+        // Admitted nodes count as staying even if `saved.members` does not list them yet.
         let mut nodes = joined;
         nodes.extend(saved.members.clone());
         let (gone, staying): (BTreeMap<_, _>, BTreeMap<_, _>) =
             nodes.into_iter().partition(|(id, _)| was_removed(local, id));
         for (id, node) in gone {
+            // Only recorded members are revoked, and each only once, because its entry is removed.
             if saved.members.remove(&id).is_some()
                 && !node.name.is_empty()
                 && !has_successor(local, &id)
@@ -100,6 +106,7 @@ pub(super) fn revoke_removed_members(
     })
 }
 
+/// Revokes the certificates of the removed member `id`, sparing `staying` nodes with its name.
 fn add_revocation(
     saved: &mut AccessFile,
     id: String,
@@ -129,6 +136,7 @@ fn add_revocation(
         tracing::info!(event, name, member, "revoked the certificate of a removed node");
     }
 
+    // A certificate issued after an earlier revocation may be dated later than `now`.
     let at = saved.ledger.next_issue_time(&name, now.as_second());
     saved.ledger.removed.insert(id, RemovedNode { name, at, spared, is_ambiguous });
 }

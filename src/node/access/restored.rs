@@ -52,6 +52,7 @@ impl SnapshotAccessState {
             ];
         };
 
+        // The snapshot may know of a CA rotation that is newer than this `pki/`.
         let mut ledger = read_ledger(pki_dir).unwrap_or_default();
         if let Ok(stored) = serde_json::from_slice::<StoredLedger>(&self.ledger) {
             ledger.merge(stored.ledger);

@@ -21,10 +21,12 @@ pub(super) async fn revoke_certificates(
     let now = Timestamp::now().as_second();
     // Without a quorum, a node that is joining under the name cannot be ruled out.
     let joined = join::list_admitted_nodes(local).await.ok();
+    // The ledger is updated first, so that the check counts recently issued certificates.
     merge_stored_ledger(local);
     local.access.record_client_certificates().ok();
     let recorded = check_revocable(local, name)?;
 
+    // Node certificates are revoked too, but only if no member or admitted node has the name.
     let is_member = is_member_name(local, name);
     let is_free = joined.is_some_and(|joined| joined.values().all(|node| node.name != name));
     let written = local

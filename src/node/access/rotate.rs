@@ -21,6 +21,8 @@ pub(super) async fn rotate_ca(
     local: &NodeContext,
     goal: RotationGoal,
 ) -> Result<RotationState, Report> {
+    // `Look` only reports the state. The other goals change the ledger, so they update it before
+    // the change, and publish it afterwards.
     if goal != RotationGoal::Look {
         refresh_ledger(local).await?;
     }
@@ -57,6 +59,7 @@ async fn begin_or_resume_rotation(local: &NodeContext) -> Result<(), Report> {
         }
     }
 
+    // With `None`, the list has the members that could not take part in a new rotation.
     refuse_if_lagging(&pending_members(local, None, &members).await)?;
     local.access.begin_rotation(&local.read_record()?.cluster_name)?;
     tracing::info!(event = "rotation_begun", "created a new CA, which will replace the old one");
@@ -143,18 +146,23 @@ async fn diagnose_lag(
     Some(lagging_member(member, cause))
 }
 
+/// Returns the state of the CA rotation, as `cert rotate-ca` reports it.
 async fn rotation_state(local: &NodeContext) -> Result<RotationState, Report> {
     let ledger = local.access.ledger();
     let members = local.replica.reader().members();
     let open = unfinished_rotation(&ledger, &members);
 
     let key = |pem: &str| CaCertificate::parse(pem).map(|ca| ca.key).unwrap_or_default();
+    // These are the key hashes of the two CAs. Without an open rotation, `old` is the current CA,
+    // which the next rotation would replace.
     let (old, new) = match open {
         Some(rotation) => (key(&rotation.old), key(&rotation.new)),
         None => (Pki::open(&local.paths.pki_dir)?.ca().key.clone(), String::new()),
     };
+    // These clients lose access when the old CA is dropped.
     let clients = &clients_of_ca(&ledger, &old) - &clients_of_ca(&ledger, &new);
 
+    // The last rotation counts as ended only if its new CA is the one that this node uses.
     let ended = match &ledger.rotation {
         Some(rotation) if open.is_none() && key(&rotation.new) == old => Some(rotation),
         _ => None,

@@ -116,10 +116,12 @@ impl AdminClient {
         if response.status().is_success() {
             return Ok(response);
         }
+        // A node that lacks the query runs a release from before the query was added.
         if response.status() == http::StatusCode::NOT_FOUND && path.starts_with("/query/") {
             let what = format!("the node of {} runs an earlier release", self.data_dir.display());
             return Err(Kind::UNSUPPORTED.report(what, "restart it with this one").into());
         }
+        // The node sends its error as a `Report` in JSON.
         let refused: Value = self.decode_response(response).await?;
         Err(Report::from_json(&refused)
             .unwrap_or_else(|| self.unexpected_response(&refused))

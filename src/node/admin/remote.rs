@@ -88,6 +88,8 @@ impl RemoteCluster {
     /// Chooses the member for a query. Prefers the last query's member while it serves linearizable
     /// reads, then the first member that serves them, then the first that serves queries at all.
     pub(super) async fn choose_query_member(&self, name: &str) -> Result<EndpointProbe, Report> {
+        // A probe's `asked` is the member's response to a ping. Its `is_current` says that the
+        // member serves linearizable reads.
         let last = self.chosen.lock().clone();
         if let Some(last) = last
             && let Ok(probe) = EndpointProbe::run(last, self.timeout / 2).await
@@ -107,6 +109,7 @@ impl RemoteCluster {
         {
             let others = self.other_member_connections(first).await;
             let (mut found, refused) = self.probe_endpoints(&others, Duration::ZERO).await;
+            // A member of another cluster may answer at a listed URL.
             found.retain(|probe| !probe.asked.contradicts(&first.asked));
             probes.extend(found);
             refusals.extend(refused);
@@ -117,6 +120,7 @@ impl RemoteCluster {
                 *self.chosen.lock() = Some(Arc::clone(&probe.connection));
                 return Ok(probe);
             }
+            // `endpoints_error` reports this code as etcd or an earlier release of kat.
             refusals.push((probe.connection.url.clone(), Status::unimplemented("")));
         }
         Err(endpoints_error(name, &refusals))
@@ -158,6 +162,7 @@ impl RemoteCluster {
             for (at, connection) in all.iter().cloned().enumerate() {
                 running
                     .push(async move { (at, EndpointProbe::run(connection, self.timeout).await) });
+                // This error stays if the wait below ends before the endpoint responds.
                 outcomes.push(Err(Status::deadline_exceeded("timed out")));
             }
 
@@ -180,6 +185,7 @@ impl RemoteCluster {
                     Err(why) => refusals.push((connection.url.clone(), why)),
                 }
             }
+            // `false` sorts first, so the most useful members lead the list.
             probes.sort_by_key(|probe| (!probe.asked.is_current, !probe.has_queries));
 
             // A login needs a raft leader, so it is repeated while an election may be running.

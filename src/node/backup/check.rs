@@ -30,6 +30,7 @@ pub(crate) fn check_snapshot_file(
     progress: &Progress,
     visit: &mut VisitKey<'_>,
 ) -> Result<SnapshotContents, Report> {
+    // A cancelled read also fails, and is reported as an interruption instead of as damage.
     let bad = |why: &dyn Display| {
         let what = format!("{} is not an intact snapshot", display_name(path));
         let fix = "use another file: kat-agent snapshot list   shows those of this node";

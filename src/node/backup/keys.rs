@@ -85,6 +85,8 @@ impl SnapshotKeys {
         let mut changes: Vec<_> = leased.map(|kv| KeyValue { version: 0, ..kv.clone() }).collect();
 
         for (key, value) in wanted {
+            // A key that the snapshot lacks gets the default version 0, so it is written as version
+            // 1.
             let held = self.kat.get(key.as_bytes()).cloned().unwrap_or_default();
             if held.value != value.as_bytes() {
                 changes.push(KeyValue {

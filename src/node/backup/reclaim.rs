@@ -32,6 +32,7 @@ pub(crate) fn reclaim_backup_space(
         let path = &backup.path;
         let progress = Progress::default();
         File::open(path).is_ok_and(|file| {
+            // Only the verdict matters, so the visitor ignores the keys.
             check_snapshot_file(path, &file, HashPolicy::Required, &progress, &mut |_| {}).is_ok()
         })
     };
@@ -98,6 +99,8 @@ pub(crate) fn delete_backups_for_space(
         }
     }
 
+    // The deleted files were large enough, so a remaining shortage suggests that something else
+    // keeps their blocks.
     *is_space_held = missing()? > 0;
     Ok(!*is_space_held)
 }

@@ -95,6 +95,7 @@ pub(crate) async fn run_scheduled_backups(local: NodeContext) {
     let newest = local.memory.findings().backup;
     let newest =
         newest.filter(|backup| Some(compacted) <= backup.revision).map(|backup| backup.made);
+    // With backups off, `due` is `None`, and the loop only rescans the directory for the status.
     let mut due = if interval.is_zero() {
         tracing::warn!(event = "backups_off", "backupIntervalMinutes is 0: there are no backups");
         None
@@ -176,6 +177,7 @@ async fn attempt_backup(local: &NodeContext, earlier: &mut SchedulerState) -> bo
         }
     };
 
+    // An unchanged store counts as a success too: its newest backup still matches it.
     earlier.checked = Some(checked);
     earlier.failure = None;
     local.memory.update(|findings| {
@@ -195,6 +197,7 @@ async fn refresh_newest_backup(local: &NodeContext, bookmark: DirectoryBookmark)
         let directory = directory::own_backup_dir(&paths);
         let elsewhere = if directory == paths.backup_path { None } else { Some(directory.clone()) };
         memory.update(|findings| findings.backups_elsewhere = elsewhere);
+        // The claim is written only into the expected directory, which `_pin` holds open meanwhile.
         if let Ok(Some(_pin)) = pin_backup_dir(&bookmark, &paths, &directory, &owner) {
             claim_if_configured(&paths, &directory, &owner);
         }
@@ -210,6 +213,8 @@ async fn refresh_newest_backup(local: &NodeContext, bookmark: DirectoryBookmark)
 
     let now = Timestamp::now();
     local.memory.update(|findings| {
+        // `backed_up` is when a backup last matched the store, which can be later than when it was
+        // made. It never decreases, so a date in the future must not enter it.
         let made = newest.as_ref().map(|backup| backup.made).filter(|made| *made <= now);
         findings.backed_up = findings.backed_up.max(made);
         findings.backup = newest;
@@ -353,6 +358,8 @@ impl BackupAttempt {
         BackupAttempt { directory, ..self }
     }
 
+    /// Saves a backup unless the newest one matches the store, and then applies the retention
+    /// policy.
     fn run(&self, earlier: &mut SchedulerState) -> Result<BackupOutcome, Report> {
         if !self.replica.reader().voters().contains(&self.replica.identity().member) {
             return Ok(BackupOutcome::NoVoter);
@@ -499,6 +506,8 @@ impl BackupAttempt {
         if self.replica.doubt() == Some(Doubt::Outvoted) {
             return Err(unfit.because("it differs from that of a majority"));
         }
+        // The outer error of `read_whole` means a damaged store. The inner result is that of
+        // writing the file.
         let written = self
             .replica
             .read_whole(|reader| write_backup(reader, file, may_postpone, &self.progress));
@@ -518,6 +527,7 @@ impl BackupAttempt {
             &self.progress,
             &mut |_| {},
         )?;
+        // The check has filled the page cache again, where the backup would displace other files.
         evict_from_page_cache(file);
 
         // The file gets a backup's name only now, so that every file with such a name was

@@ -63,6 +63,7 @@ impl ReplacementDir {
         // From here on the new directory has the name that the old one gets.
         fs::rename(new, &old)?;
         let exchanged = match renameat_with(CWD, &old, CWD, data_dir, RenameFlags::EXCHANGE) {
+            // The file system cannot exchange two names atomically.
             Err(Errno::INVAL | Errno::NOSYS | Errno::OPNOTSUPP | Errno::PERM) => {
                 fs::rename(&old, new).and_then(|()| exchange_by_renames(new, data_dir, &old))
             }

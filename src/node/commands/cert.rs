@@ -74,6 +74,7 @@ pub fn issue_certificate(
         return Err(Report::usage(what, "choose another name").into());
     }
 
+    // Under sudo, the files go to the user who has called it, unless the directory is the system's.
     let caller = FileOwner::sudo_user_in(&Path::new(".").join(directory), &inputs.environment);
     let place = place::of(inputs)?;
     if let DataDirContents::Node(record) = &place.contents
@@ -97,6 +98,8 @@ pub fn issue_certificate(
         days,
     };
 
+    // `found` is the text of an existing `ca.crt`, which may be replaced only if it is this
+    // cluster's.
     check_no_overwrite(&files, |found| new.recognises_all_cas(found))?;
     write_client_files(&new, &files, directory, caller)?;
     // If `pki/` is read-only, the node records the certificate at the client's first connection.
@@ -191,12 +194,15 @@ pub fn list_certificates(inputs: Inputs) -> Result<(Vec<CertificateRow>, Vec<Str
     Ok((rows, ledger.removed_nodes_with_ca_key()))
 }
 
+/// Returns the rows of the client certificates and the revoked names, sorted by name and expiry.
+/// `is_trusted` takes the key hash of a CA.
 fn client_certificate_rows(
     ledger: &CertificateLedger,
     is_trusted: impl Fn(&str) -> bool,
 ) -> Vec<CertificateRow> {
     let mut rows = Vec::new();
     for (serial, client) in &ledger.clients {
+        // With `None`, the expiry time decides between `valid` and `expired`.
         let state = if ledger.is_client_revoked(&client.name, client.issued) {
             Some("revoked")
         } else if !is_trusted(&client.authority) {
@@ -208,6 +214,7 @@ fn client_certificate_rows(
         rows.push(CertificateRow { serial: Some(serial.clone()), ..row });
     }
 
+    // A name can be revoked although the ledger has no certificate for it.
     for name in ledger.revoked.keys() {
         if !rows.iter().any(|row| row.name == *name && row.state == "revoked") {
             rows.push(certificate_row(name, "client", None, Some("revoked")));

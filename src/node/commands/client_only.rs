@@ -84,6 +84,8 @@ pub async fn with_external_store(
     on_ready: OnReady,
 ) -> Result<(), Failure> {
     let creates = purpose == Purpose::Init;
+    // The cluster's settings are in the store, so this first load is only for connecting.
+    // `run_election` loads the configuration again with them.
     let first = if creates { Purpose::Init } else { Purpose::Look };
     let config = load(&Inputs { purpose: first, ..inputs.clone() })?;
     let (state, stop) = connect_external_store(&config, remote, &files)?;
@@ -126,6 +128,8 @@ async fn create_cluster_keys(state: &EtcdStore, config: &Config) -> Result<Clust
     Ok(cluster)
 }
 
+/// Starts logging, checks the endpoints and TLS files, and returns a client of the store and the
+/// process's stop signal.
 fn connect_external_store(
     config: &Config,
     remote: RemoteStore,
@@ -279,6 +283,7 @@ async fn run_election(
     tracing::info!(event = "client_only", cluster = name, uid, node, "Using an external store");
 
     let ttl = i64::from(config.spec.leader_lease_ttl_seconds);
+    // `None` says that this node has no member of its own.
     let election = Election::enter(state, None, node, ttl);
     let mut background = JoinSet::new();
     background.spawn(reload::reload_on_signal(inputs));
@@ -286,6 +291,7 @@ async fn run_election(
         .spawn(status::log_on_signal_without_member(election.role_receiver(), node.to_owned()));
     notify(&[NotifyState::Ready, NotifyState::Status("using an external store")]);
 
+    // `on_ready` waits until the node knows its role in the election.
     let mut role = election.role_receiver();
     let has_role = async {
         let known = role.wait_for(|role| *role != ElectionRole::Unknown).await;

@@ -111,6 +111,7 @@ pub async fn join(
     };
     let attempt = attempt?;
 
+    // A join that the service itself runs needs no hint about the service.
     if !systemctl::is_main_process()
         && let Some(hint) = service_setup_hint(&attempt.paths.data_dir)
     {
@@ -139,6 +140,7 @@ impl JoinAttempt {
         let token = JoinToken::parse(&request.token)?;
         let url = parse_join_url(&request.url)?;
         let LocalState { mut inputs, look, paths, previous } = load_local_state(inputs)?;
+        // A node without an earlier address prefers the one from which it reaches the cluster.
         inputs.last_address = inputs.last_address.or_else(|| Address::toward(&url));
 
         // The server is not verified until the hash of its CA matches the token, so the token's
@@ -168,6 +170,7 @@ impl JoinAttempt {
 
         if let Some(record) = &previous {
             check_previous_record(record, &offer, &paths.data_dir)?;
+            // An interrupted join keeps its key, to which the token may be bound.
             if record.state != NodeState::JoinInProgress {
                 renew_key_for_rejoin(&client, &mut node, &mut question).await;
             }
@@ -249,6 +252,8 @@ impl JoinAttempt {
         self.node.write_key(&self.paths.pki_dir, &self.authority)?;
 
         let JoinAttempt { inputs, config, paths, ports, client, node, question, offer, .. } = self;
+        // A node that is to become a voter, in a process that exits after the join, is promoted at
+        // its next start.
         let joining = PendingJoin {
             client,
             credentials: question.credentials.clone(),
@@ -269,6 +274,7 @@ impl JoinAttempt {
             outcome = Box::pin(node.run(stop, on_ready)).await;
         }
 
+        // `end` says how the join has ended; `None` if it was neither completed nor undone.
         let end = *joining.end.lock();
         if let Err(report) = &outcome
             && end.is_none()
@@ -313,6 +319,7 @@ impl JoinAttempt {
     /// that node; `None` if there was none.
     fn move_old_store_aside(&self, news: &OnJoinProgress) -> Result<Option<PreviousNode>, Report> {
         let Some(previous) = &self.previous else { return Ok(None) };
+        // The interrupted attempt has already moved the store, and has recorded where.
         if previous.state == NodeState::JoinInProgress {
             return Ok(previous.earlier.clone());
         }
@@ -527,6 +534,7 @@ fn check_previous_record(
         return Err(Kind::OTHER_CLUSTER.report(what, fix));
     }
 
+    // `offer.replaces` says that this join replaces a dead member with the same name.
     let is_member = offer.members.iter().any(|id| MemberId(*id).to_string() == *member_id);
     if is_member && !offer.replaces {
         let what = format!("{node_name} is a member of the cluster already");

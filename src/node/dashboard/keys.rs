@@ -55,6 +55,8 @@ pub(super) fn list_folder(
     prefix: &Bytes,
     from: &Bytes,
 ) -> Result<KeyListing, Rejection> {
+    // `looks` counts the scan slices of all reads below. The reader calls `may_go_on` between
+    // slices, and ends a read early once that returns false.
     let looks = Arc::new(AtomicUsize::new(0));
     let counted = Arc::clone(&looks);
     let may_go_on = move || counted.fetch_add(1, Ordering::Relaxed) < SCAN_SLICES_MAX;
@@ -78,6 +80,7 @@ pub(super) fn list_folder(
             ..RangeRequest::default()
         };
         let found = reader.range(&request)?.kvs.pop();
+        // The result of a read that was ended early is meaningless.
         if looks.load(Ordering::Relaxed) > SCAN_SLICES_MAX {
             listing.is_cut = true;
             return Ok(listing);

@@ -60,11 +60,13 @@ pub async fn serve(
     let listener = TcpListener::bind(address).await.map_err(taken)?;
     let bound = listener.local_addr().map_err(taken)?;
 
+    // This status is discarded: it only shows that the cluster responds before the URL is printed.
     let Some(first) = stop.run_until_cancelled(fetch_cluster_status(&target)).await else {
         return Ok(());
     };
     first?;
 
+    // File permissions guard the admin socket and Unix endpoints, so other users may lack access.
     let is_privileged = match &target {
         QueryTarget::Node(_) => true,
         QueryTarget::Remote(remote) => {

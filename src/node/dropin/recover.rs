@@ -44,9 +44,12 @@ impl Survivor {
             recovered: None,
         };
 
+        // `votes` counts this member and the running voters of its cluster. `highest` starts at the
+        // end of this member's log, so a peer is newer only if it has applied more than that.
         let mut votes = own.iter().filter(|it| !it.is_learner).count();
         let mut highest = store.last.0;
         for (other, peer) in others.iter().zip(member.identify(&others).await?) {
+            // Another member that answers at the URL says nothing about this one.
             let state = match peer.filter(|peer| peer.member == Some(MemberId(other.id))) {
                 None => "not reachable; if it has data, compare   recover --dry-run   there".into(),
                 Some(peer) if peer.cluster != store.identity.cluster => {
@@ -117,6 +120,7 @@ fn url_for_other_hosts(urls: &[String]) -> Option<&String> {
     urls.iter().min_by_key(|url| loopback.iter().any(|host| url.contains(*host)))
 }
 
+/// Opens a stopped drop-in member. Fails if it has no data, or is still migrating from etcd.
 fn open_recoverable(member: &InstalledMember) -> Result<StoppedMember, Report> {
     let no_data = || {
         let fix = "recover a member that has data, or run   kat-agent snapshot restore FILE";
@@ -131,6 +135,7 @@ fn open_recoverable(member: &InstalledMember) -> Result<StoppedMember, Report> {
     if store.reader.members().is_empty() {
         return Err(no_data());
     }
+    // A store stays compatible with stock etcd until its migration is finished.
     if store.reader.is_compatible() {
         let what = "the revision cannot be raised before the migration from etcd is finished";
         let fix = "start this member with --force-new-cluster, and restart all clients that watch";

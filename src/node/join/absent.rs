@@ -30,6 +30,7 @@ pub(crate) async fn remove_absent_learners(local: NodeContext) {
     loop {
         ticks.tick().await;
         if !local.replica.status().is_leader {
+            // The timeouts start again if this member regains the leadership.
             seen.clear();
             continue;
         }

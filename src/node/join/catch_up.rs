@@ -78,6 +78,8 @@ impl PendingJoin {
         stop: &StopSignal,
     ) -> Result<(), Report> {
         let mut is_member = true;
+        // `member.removed()` returns `Ok` if the cluster has removed this member, and an error if
+        // the other nodes refuse it for another reason.
         let outcome = tokio::select! {
             outcome = self.catch_up_and_promote(member, local) => outcome,
             removed = member.removed() => Err(match removed {
@@ -139,6 +141,7 @@ impl PendingJoin {
                 return None;
             }
             Ok(_) => (JoinOutcome::Undone, unchanged.to_owned()),
+            // A node that is no member, and whose token is refused, has nothing to undo.
             Err(why) if why.is(Kind::TOKEN) && !is_member => {
                 (JoinOutcome::Undone, unchanged.to_owned())
             }
@@ -158,6 +161,8 @@ impl PendingJoin {
         Some(report.because(why))
     }
 
+    /// Waits for the snapshot and the log, and then asks the cluster to complete the join, unless
+    /// the promotion is deferred.
     async fn catch_up_and_promote(
         &self,
         member: &Member,
@@ -215,6 +220,7 @@ impl PendingJoin {
         config: &Config,
     ) -> Result<Infallible, Report> {
         let begin = Instant::now();
+        // The time and the received bytes at the first sight of the transfer give its rate.
         let mut first = None;
         loop {
             match member.peers().snapshot_progress() {
@@ -225,6 +231,8 @@ impl PendingJoin {
                     (self.news)(JoinProgress::Progress(text));
                 }
                 Some(_) => (self.news)(JoinProgress::Progress("Opening the store".to_owned())),
+                // No snapshot has begun, but a raft leader has connected, so the timeout does not
+                // apply.
                 None if member.replica().status().leader.is_some() => {}
                 None if begin.elapsed() > CLUSTER_CONTACT_TIMEOUT => {
                     let urls = config.advertised_peer_urls();
@@ -265,6 +273,7 @@ impl PendingJoin {
                     }
                 }
                 Err(why) if last_response.elapsed() > CLUSTER_CONTACT_TIMEOUT => return Err(why),
+                // A failed request is repeated until the contact timeout.
                 Err(_) => {}
             }
             sleep(PROGRESS_POLL_INTERVAL).await;

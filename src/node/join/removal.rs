@@ -51,6 +51,7 @@ pub(crate) async fn handle_member_remove(
         return Err(Kind::NO_MEMBER.report(what, format!("choose one of {names}")));
     };
 
+    // `now` and `then` count the voters before and after the removal.
     let now = VoterCounts::count(&local.replica, &local.peers);
     let then = if member.is_learner {
         now
@@ -60,6 +61,7 @@ pub(crate) async fn handle_member_remove(
     let down = unreachable_voters(&local.replica, &local.peers);
     let mut tolerates = check_quorum_kept(member, now, then, &down)?;
 
+    // A voter that is connected, but behind or partitioned, counts as one more failure.
     let mut stuck = find_stuck_voters(local, &down).await?;
     stuck.retain(|voter| voter.id != member.id);
     if let Some(first) = stuck.first() {
@@ -76,6 +78,7 @@ pub(crate) async fn handle_member_remove(
         let is_own = member.id == local.replica.identity().member.0;
         if is_own {
             pending = access::wait_for_enforcement(local).await;
+            // At least one other member must be able to enforce the revocation.
             is_revoked = pending.len() + 1 < members.len();
         }
 

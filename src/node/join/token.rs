@@ -41,6 +41,7 @@ impl JoinToken {
         let lines = text.lines().filter(|line| !line.trim_start().starts_with('#'));
         let words = lines.flat_map(|line| line.split(|c: char| !c.is_alphanumeric() && c != '.'));
         let prefix = format!("{TOKEN_VERSION_PREFIX}.");
+        // A token may follow other letters without a separator, or end a sentence.
         let words =
             words.filter_map(|word| Some(word[word.find(&prefix)?..].trim_end_matches('.')));
 

@@ -29,6 +29,8 @@ const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// published once per start or address change, so `etcdctl member update` lasts until the next one.
 pub(crate) async fn keep_urls_published(local: NodeContext) {
     let mut moves = local.location.subscribe();
+    // `is_listed` says that the member list is confirmed to have the current peer URLs. `has_moved`
+    // is never reset, so the client URLs are checked in each round after a move.
     let mut is_listed = false;
     let mut has_moved = false;
     loop {
@@ -62,6 +64,7 @@ pub(crate) async fn update_own_peer_urls(replica: &Replica, urls: &[String]) {
     let members = replica.reader().members();
     let others = members.iter().filter(|member| member.id != own.id);
     let taken: Vec<String> = others.flat_map(|member| member.peer_ur_ls.clone()).collect();
+    // The store refuses a URL that another member has, so such a URL gets another spelling.
     let peer_urls: Vec<_> = urls.iter().map(|url| unused_url_spelling(url, &taken)).collect();
     if own.peer_ur_ls == peer_urls {
         return;

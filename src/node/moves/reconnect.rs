@@ -43,6 +43,7 @@ pub(crate) async fn handle_reconnect(
 ) -> Result<Reconnection, Report> {
     let me = local.replica.identity().member;
     let members = local.replica.reader().members();
+    // Each address is tried with every peer port that the cluster is known to use.
     let listed = members.iter().flat_map(|member| &member.peer_ur_ls);
     let ports = listed.filter_map(|url| Endpoint::parse(url).ok()?.port());
     let ports: BTreeSet<u16> = ports.chain([local.config.spec.etcd_peer_port]).collect();
@@ -52,6 +53,8 @@ pub(crate) async fn handle_reconnect(
     }
 
     let contacts = run_announcement_round(local, given.clone()).await;
+    // The round also contacts the known URLs, but the command fails unless another member answers
+    // at one of the operator's addresses.
     let tried: Vec<_> = contacts.iter().filter(|contact| given.contains(&contact.url)).collect();
     if !tried.iter().any(|contact| contact.member.as_ref().is_ok_and(|member| *member != me)) {
         return Err(no_peer_found_error(addresses, &tried));
@@ -97,6 +100,7 @@ fn candidate_peer_urls(address: &str, peer_ports: &BTreeSet<u16>) -> Result<Vec<
     let text = text.split_once("://").map_or(text, |(_, rest)| rest);
     // `ip address` prints the length of the prefix too.
     let bare = text.split_once('/').filter(|(_, bits)| bits.parse::<u8>().is_ok());
+    // Port 0 stands for an address without a port, and is dropped below.
     let socket = match bare.map_or(text, |(ip, _)| ip).parse::<IpAddr>() {
         Ok(ip) => Some(Socket::Tcp(ip.to_string(), 0)),
         Err(_) => Endpoint::parse_or_port(&format!("https://{text}"), 0).ok().map(|it| it.socket),
@@ -113,6 +117,7 @@ fn candidate_peer_urls(address: &str, peer_ports: &BTreeSet<u16>) -> Result<Vec<
     let mut urls = Vec::new();
     for port in ports.collect::<BTreeSet<_>>() {
         let url = Endpoint { is_secure: true, socket: Socket::Tcp(host.clone(), port) };
+        // On loopback, a peer may listen without TLS.
         if url.is_local() {
             urls.push(Endpoint { is_secure: false, ..url.clone() }.to_string());
         }

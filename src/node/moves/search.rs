@@ -63,6 +63,8 @@ pub(super) struct AnnouncementOutcome {
 /// Runs announcement rounds until the task is dropped.
 pub(crate) async fn announce_periodically(local: NodeContext) {
     let mut searched = Instant::now();
+    // `is_in_doubt` says that some node cannot connect to this one, and none reports that it can.
+    // It starts as true, so that the first round runs at once.
     let mut is_in_doubt = true;
     loop {
         if is_in_doubt
@@ -96,6 +98,7 @@ pub(super) async fn run_announcement_round(
     local: &NodeContext,
     more: Vec<String>,
 ) -> Vec<AnnouncementOutcome> {
+    // This node's current URLs count as asked, so that it does not contact itself.
     let mut asked: BTreeSet<String> = local.location.peer_urls().into_iter().collect();
     let members = local.replica.reader().members();
     let mut urls = more;
@@ -126,6 +129,7 @@ async fn announce_to_urls(
     join_all(new.into_iter().map(|url| announce_to_url(local, url))).await
 }
 
+/// Announces this node at one URL, and updates the URLs at which the responding member is dialled.
 async fn announce_to_url(local: &NodeContext, url: String) -> AnnouncementOutcome {
     let identity = local.replica.identity();
     let announcement = AddressAnnouncement {
@@ -149,6 +153,8 @@ async fn announce_to_url(local: &NodeContext, url: String) -> AnnouncementOutcom
     let reply: AnnouncementReply =
         body.and_then(|it| serde_json::from_slice(&it).ok()).unwrap_or_default();
     let advertised: Vec<_> = dialable_urls(&reply.peer_urls).take(URLS_PER_MEMBER_MAX).collect();
+    // `Some(false)` means that the member answers neither at its old URLs nor at those that it
+    // advertises. The URL at which it has just responded is then used.
     if advertised.is_empty() || local.peers.relocate(member, &advertised).await == Some(false) {
         local.peers.relocate(member, std::slice::from_ref(&url)).await;
     }

@@ -33,6 +33,7 @@ pub(crate) fn pki_to_archive_rows(dir: &Path) -> Option<Vec<Row>> {
         for (name, _) in ARCHIVED_CA_FILES {
             rows.extend(read_if_exists(&dir.join(name)).ok()?.map(|text| row(name, text)));
         }
+        // `ca.crt` is read last, and without it there is no CA.
         if rows.last()?.key != CA_CERT_FILE {
             return None;
         }
@@ -62,6 +63,7 @@ pub(crate) fn restore_pki_from_archive(dir: &Path, rows: &[Row]) -> Result<(), R
         Kind::ARCHIVE_DAMAGED.report(what, fix).because(why)
     })?;
 
+    // The revocations are written first, so that the CA is never restored without them.
     let mut saved = AccessFile::read(dir).unwrap_or_default();
     saved.ledger.merge(ledger);
     saved.write(dir)?;

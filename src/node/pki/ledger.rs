@@ -164,6 +164,7 @@ impl CertificateLedger {
             let ours = self.removed.entry(member).or_insert_with(|| theirs.clone());
             // The node that has seen the removal first knows its time best.
             let rank = |node: &RemovedNode| (node.is_ambiguous, node.at, node.name.clone());
+            // A key that either copy spares stays valid.
             let spared = &ours.spared | &theirs.spared;
             let best = if rank(&theirs) < rank(ours) { theirs } else { ours.clone() };
             *ours = RemovedNode { spared, ..best };
@@ -209,8 +210,12 @@ impl CertificateLedger {
             return;
         }
 
+        // Concurrent rotations have the same number. Comparing their new CAs makes every node
+        // choose the same one.
         let is_later = (theirs.number, &theirs.new) > (ours.number, &ours.new);
         let other = if is_later { std::mem::replace(ours, theirs) } else { theirs };
+        // `other` is the dropped rotation. If it competed for the same old CA, some nodes may
+        // already trust its new CA, which is therefore retired.
         if other.phase < RotationPhase::Done && other.old == ours.old {
             self.retired.insert(other.new);
         }
@@ -311,6 +316,8 @@ impl CertificateLedger {
     /// Advances the CA rotation past each phase whose step all `members` have completed.
     pub(crate) fn advance_rotation(&mut self, members: &[String]) {
         let Some(rotation) = &mut self.rotation else { return };
+        // `step` is that of the slowest member. A member without a report sorts lowest, and holds
+        // the rotation back.
         let Some(Some(step)) = members.iter().map(|id| rotation.step_of(id)).min() else { return };
 
         if rotation.phase == RotationPhase::Announced && step >= RotationStep::HasKey {

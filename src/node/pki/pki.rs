@@ -221,6 +221,7 @@ impl Pki {
             ..TlsOptions::default()
         };
         let tls = ClientTls::new(&options).map_err(|why| bad_certificate_error(dir, &why))?;
+        // Every node certificate has this name, so the check does not depend on a node's address.
         Ok(tls.for_name(NODE_DNS_NAME))
     }
 
@@ -240,6 +241,7 @@ impl Pki {
             rejection: "rejected connection of a client",
             ..TlsOptions::default()
         };
+        // Only node certificates have `NODE_DNS_NAME`, which keeps clients off the peer port.
         let members = TlsOptions {
             allowed_hosts: vec![NODE_DNS_NAME.to_owned()],
             rejection: "rejected connection of a member",

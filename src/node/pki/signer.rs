@@ -103,6 +103,7 @@ pub(super) fn renew_ca_if_due(dir: &Path, now: Timestamp) -> Result<(), Report> 
     }
 
     let renewed = reissue_ca_certificate(dir, &ca, now)?;
+    // Only the first renewal saves the certificate, so that later ones do not replace the original.
     if original.is_none() {
         write_atomically(&dir.join(EXPIRED_CA_FILE), &ca.pem, PUBLIC_FILE_MODE)?;
     }
@@ -124,6 +125,7 @@ fn is_valid_at(ca: &CaCertificate, now: Timestamp) -> bool {
     (ca.facts.not_before..ca.facts.not_after - CA_RENEWAL_MARGIN_SECONDS).contains(&now.as_second())
 }
 
+/// Returns a new self-signed certificate with the name and key of `ca`, valid at `now`.
 fn reissue_ca_certificate(
     dir: &Path,
     ca: &CaCertificate,
@@ -144,6 +146,7 @@ fn reissue_ca_certificate(
     let pem = CaSigner::create_ca_certificate(ca.facts.common_name.clone(), &key, now);
     let renewed =
         CaCertificate::parse(&pem.map_err(|why| failed(&why))?).map_err(|why| failed(&why))?;
+    // A self-signed CA verifies against its renewal only if the name and the key are the same.
     if !ca.facts.is_signed_by(&renewed.facts) {
         return Err(failed(&"it was made by another program, or ca.key is not its key"));
     }

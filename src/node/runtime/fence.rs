@@ -67,6 +67,7 @@ pub(crate) async fn run_until_replaced<T>(
 /// Waits until the node learns that its cluster was replaced. Then disconnects the member from
 /// raft, and returns the error to exit with.
 async fn fence_when_replaced(local: NodeContext) -> Report {
+    // `by` is the name of the node on which the cluster was recovered or restored.
     let by = loop {
         match query_disconnected_members(&local).await {
             Some(by) => break by,
@@ -167,6 +168,8 @@ impl FenceClient<'_> {
     /// descends from a CA that this node trusts.
     async fn query_join_port(self, own: Identity, peer_url: &str) -> Option<Bytes> {
         let url = self.config.api_url_beside(peer_url)?.to_string();
+        // This request does not verify the server. That is safe, because `endorsed_cas_pem` keeps
+        // only the CAs that descend from a trusted one.
         let successors =
             http_get(ClientTls::anonymous(None).ok()?, &url, CA_SUCCESSORS_ROUTE).await?;
 

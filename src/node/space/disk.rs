@@ -105,6 +105,8 @@ impl StoreDisk {
         may_reserve: bool,
     ) -> io::Result<DiskSpace> {
         let (_, available) = total_and_free_bytes(&self.directory)?;
+        // Enough is 1.6 times the reserve, so that the disk is not short again once that is
+        // created.
         let is_enough = available >= self.reserve_bytes / 5 * 8;
         self.calm_checks = if is_enough { self.calm_checks.saturating_add(1) } else { 0 };
         if available < self.reserve_bytes / 2 {
@@ -141,6 +143,8 @@ impl StoreDisk {
         }
     }
 
+    /// Creates the reserve file. After a failure it is not tried again, unless the disk has just
+    /// filled.
     fn create_reserve(&mut self) {
         let path = self.directory.join(RESERVE);
         let allocate = || {

@@ -70,11 +70,14 @@ pub(in super::super) async fn monitor_disk_space(local: NodeContext) {
     );
 }
 
+/// Measures the store's disk periodically, adjusts the reserve file, and records the free space.
 async fn poll_free_space(mut disk: StoreDisk, local: &NodeContext) {
     let path = local.paths.data_dir.display().to_string();
     let mut was_short = false;
     loop {
+        // An incoming snapshot needs the space that the reserve would take.
         let may_reserve = !local.peers.is_receiving_snapshot();
+        // The measurement blocks, so `disk` moves to another thread, and is handed back.
         let look = move || {
             let space = disk.measure_and_adjust_reserve(may_reserve);
             (disk, space)
@@ -106,12 +109,15 @@ fn log_disk_full_change(was_short: bool, space: DiskSpace, path: &str) {
     }
 }
 
+/// Raises and clears the `NOSPACE` alarm. If the disk is short of space, it also transfers the raft
+/// leadership and defragments the store. Never returns.
 async fn manage_nospace_alarm(local: &NodeContext) {
     let reader = local.replica.reader();
     // The purged revision up to which disk space was reclaimed. It starts unknown, because the last
     // process may have exited before it reclaimed the space.
     let mut settled = None;
     let mut handed_over: Option<Instant> = None;
+    // These are the other voters that last reported a nearly full disk.
     let mut short_others = BTreeSet::new();
     // The store's peak size in bytes since its last defragmentation.
     let mut peak = 0;
@@ -125,6 +131,8 @@ async fn manage_nospace_alarm(local: &NodeContext) {
         }
 
         let is_full = reaches_quota_percent(QUOTA_FULL_PERCENT, sizes.in_use, sizes.quota);
+        // The alarm stops the writes of the whole cluster, so a nearly full disk needs it only if
+        // the other voters cannot continue alone.
         let is_needed = is_short && !other_quorum_has_space(local, &mut short_others).await;
         update_alarms(local, is_full, is_needed).await;
 
@@ -139,6 +147,8 @@ async fn manage_nospace_alarm(local: &NodeContext) {
         let purged = Some(reader.purged_revision());
         peak = peak.max(sizes.in_use);
         let must_defragment = is_short || needs_defrag_for_snapshot(local, peak);
+        // Each finished purge is handled once. `defragment` returns false if the disk has too
+        // little space for it, and the next round then tries again.
         if purged != settled && (!must_defragment || local.replica.defragment().await) {
             settled = purged;
             if must_defragment {

@@ -34,16 +34,20 @@ pub(super) async fn maintain_default_quota(local: &NodeContext) {
     // The backup disk may hang.
     let look = move || are_on_one_disk(&paths.data_dir, &paths.backup_path);
     let Ok(has_backups) = spawn_blocking(look).await else { return };
+    // The disk holds the store and an incoming snapshot, and possibly the newest backup.
     let copies = if has_backups && local.config.spec.backup_interval_minutes > 0 { 3 } else { 2 };
 
     let data_dir = &local.paths.data_dir;
     let reader = local.replica.reader();
     let Ok(size) = disk_size(data_dir) else { return };
+    // `signed` returns the default quota for a number of copies; `None` if none is recorded.
     let signed = |copies| i64::try_from(quota(size, copies)).unwrap_or(i64::MAX);
     let defaults = [None, Some(2), Some(3)].map(signed);
     let mut current = recorded(data_dir);
 
     loop {
+        // Fewer copies mean a higher quota, which can be applied without checking that the store
+        // fits.
         let is_higher = current.is_some_and(|current| current > copies);
         let lower = signed(Some(copies));
         if current != Some(copies) && (is_higher || fits(&local.replica, lower).await) {

@@ -18,6 +18,7 @@ pub(super) fn ca_problems(nodes: &[(&str, &AuthorityFacts)], now: Timestamp) -> 
     let mut add = |health, text: String, fix: &str| found.push(Problem::new(health, text, fix));
     let rotate = "replace it, and give clients new files: kat-agent cert rotate-ca";
 
+    // The nodes may have different certificates of the CA, so the earliest expiry counts.
     let first_end = nodes.iter().filter_map(|(_, facts)| facts.ends).min();
     if let Some(left) = first_end.map(|end| end.as_second() - now.as_second()) {
         let time = duration(left.unsigned_abs());

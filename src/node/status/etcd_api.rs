@@ -98,6 +98,8 @@ impl EtcdApiChecks {
             .collect();
 
         let mut looks = EtcdApiChecks { found: BTreeMap::new(), failed: BTreeMap::new() };
+        // The loop ends once all wanted members are found, so a dead URL delays it only if it
+        // matters.
         while !wanted.iter().all(|row| looks.found.contains_key(&row.member))
             && let Some((url, outcome)) = asked.next().await
         {
@@ -108,6 +110,7 @@ impl EtcdApiChecks {
         }
 
         // An election fails all reads for a while, so they are repeated until it must have ended.
+        // `first_read` estimates when the reads began: a failed one may have taken `APPLY_WITHIN`.
         let first_read = begin.elapsed().saturating_sub(APPLY_WITHIN);
         while looks.may_be_electing(all) {
             let tried_seconds = begin.elapsed().saturating_sub(first_read).as_secs();
@@ -132,6 +135,8 @@ impl EtcdApiChecks {
             let has_answered = row.is_up() && row.extra.program.is_some();
             has_answered || self.found.contains_key(&row.member)
         };
+        // A read that lacks permission would be denied again, so it ends the retries like a
+        // success.
         let is_decided = |look: &EtcdMemberCheck| match &look.read {
             Some(read) => read.as_ref().err().is_none_or(is_denied),
             None => false,
@@ -158,6 +163,7 @@ impl EtcdApiChecks {
         rows: &mut [Row],
         asked: &Connection,
     ) -> Result<bool, Report> {
+        // A denied call fails the whole status, because it says nothing about the member's health.
         let mut refusals = Vec::new();
         for look in self.found.values() {
             let read_error = look.read.as_ref().and_then(|read| read.as_ref().err());
@@ -174,6 +180,7 @@ impl EtcdApiChecks {
             return Err(endpoints_error("status", &refusals));
         }
 
+        // `this` is the member at the `asked` URL, or any member that was found if none is there.
         let this = self.found.iter().max_by_key(|(_, look)| look.connection.url == asked.url);
         let has_quorum = self.found.values().any(|look| matches!(look.read, Some(Ok(()))));
         for row in &mut *rows {
@@ -289,6 +296,7 @@ impl EtcdMemberCheck {
         }
     }
 
+    /// Fills a member's status row with the facts from its `Status` response and its read.
     fn fill_row(&self, Row { node, .. }: &mut Row) {
         let status = &self.status;
         let checks = self.read.as_ref().map(|read| Checks {

@@ -69,6 +69,7 @@ pub(super) async fn admin_and_public_status(
         survey.hide_names();
     }
     let public = judge(survey);
+    // Every local user can read the summary that systemd shows, so it comes from the public status.
     update_health_gauges(local, &public);
     Ok((whole, public))
 }
