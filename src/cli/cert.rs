@@ -106,6 +106,7 @@ pub(crate) fn run(args: &CertArgs, global: &GlobalArgs) -> Result<(), Failure> {
     let IssueArgs { out, ttl } = &args.files;
     let has_flags = out.is_some() || ttl.is_some();
     match (&args.name, &args.command) {
+        // `cert NAME` is short for `cert issue NAME`, so a mistyped subcommand arrives as a name.
         (Some(name), None) if looks_like_subcommand(name) => {
             let what = format!("\"{name}\" is not a command of cert, and nothing was issued");
             let fix = "the commands are issue, list, revoke and rotate-ca\n\
@@ -151,6 +152,7 @@ fn run_issue(
 ) -> Result<(), Failure> {
     let issued =
         issue_certificate(global.config_inputs(), name, out.unwrap_or(Path::new(".")), ttl)?;
+    // Only a node that runs and has a quorum can publish the record of the new certificate.
     let is_serving = block_on(publish_certificates(global.config_inputs()))?;
 
     let ClientFiles { authority, certificate, key, endpoint, days } = &issued.files;
@@ -180,8 +182,10 @@ fn run_issue(
     Ok(())
 }
 
+/// Prints the certificates that this node has on record.
 fn run_list(global: &GlobalArgs) -> Result<(), Failure> {
     let is_current = block_on(publish_certificates(global.config_inputs()))?;
+    // `exposed_to` names the removed nodes that have had the private key of the newest CA.
     let (rows, exposed_to) = list_certificates(global.config_inputs())?;
     if !is_current {
         print_error("This may be outdated: the node does not run, or has no quorum.");
@@ -222,6 +226,7 @@ fn run_revoke(name: &str, global: &GlobalArgs) -> Result<(), Failure> {
         block_on(local_node(global.config_inputs())?.post("/certs/revoke", &name))??;
     let name = name.escape_debug();
 
+    // A `Silent` node does not respond at all, so it is only listed as pending below.
     if revoked.pending.iter().any(|laggard| laggard.cause != LagCause::Silent) {
         let what = format!("{name} is revoked, but not every node refuses it yet");
         let fix = "a node enforces it once it runs this version and has caught up; run the same \

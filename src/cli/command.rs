@@ -221,6 +221,7 @@ pub fn main() -> ExitCode {
         Command::Archive(args) => archive::run(&args, &global),
         Command::History(args) => history::run(&args, &global),
         Command::Undo(args) => undo::run(&args, &global),
+        // The exit code of `status` is part of its result, so the command chooses it.
         Command::Status(args) => match status::run(&args, &global) {
             Ok(exit) => return exit,
             Err(failure) => Err(failure),

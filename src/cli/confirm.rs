@@ -75,6 +75,7 @@ pub(crate) fn confirm_cluster_id(
         None => return Err(Kind::UNCONFIRMED.report(effect, fix)),
     };
 
+    // The IDs are compared as numbers, so letter case and leading zeros do not matter.
     let parse = |id: &str| u64::from_str_radix(id.trim().trim_start_matches("0x"), 16);
     if parse(&typed).is_ok_and(|id| parse(cluster) == Ok(id)) {
         return Ok(());

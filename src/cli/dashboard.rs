@@ -45,6 +45,7 @@ pub(crate) fn run(args: &DashboardArgs, global: &GlobalArgs) -> Result<(), Failu
         OutputFormat::Json => print(json!({ "url": url })),
     };
 
+    // The commands that the page suggests must reach the same cluster as this command.
     let credentials = args.endpoints.non_secret_credential_variables();
     let own = global.clone();
     let direct = Arc::new(move |verdict: &mut Verdict| {

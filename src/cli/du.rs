@@ -73,10 +73,12 @@ fn escape_key_name(prefix: &str) -> String {
     }
 }
 
+/// Formats the tables of prefixes, long histories and quotas, followed by the footnotes.
 fn format_report(report: &Report) -> String {
     let mut rows: Vec<_> =
         report.rows.iter().map(|row| table_cells(&escape_key_name(&row.prefix), row)).collect();
     rows.extend(report.others.iter().map(|row| table_cells("(others)", row)));
+    // The total of a single row would only repeat it.
     if rows.len() != 1 {
         rows.push(table_cells("(total)", &report.total));
     }
@@ -108,6 +110,7 @@ fn format_report(report: &Report) -> String {
     parts.join("\n")
 }
 
+/// Returns the lines below the tables: the closed quotas, and the limits of the numbers.
 fn report_footnotes(report: &Report) -> Vec<String> {
     let mut notes = Vec::new();
     for quota in report.quotas.iter().filter(|quota| quota.closed) {

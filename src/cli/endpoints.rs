@@ -158,6 +158,7 @@ impl EndpointArgs {
         let environment = self.environment_with_pod_defaults()?;
         let variable = |name: &str| environment.get(name).filter(|value| !value.is_empty());
 
+        // Without flags, this decides whether the local node wins over the `ETCDCTL_*` variables.
         let means_node = || {
             let inputs = global.config_inputs();
             // A configuration is not read twice: it may be standard input.
@@ -198,6 +199,7 @@ impl EndpointArgs {
         let as_url = |host: &str| {
             let host = host.trim();
             let url = format!("{scheme}://{host}");
+            // An IPv6 address has colons even without a port. The port 80 only serves the check.
             let is_bare = !host.contains(':') || host.starts_with('[');
             if is_bare && Endpoint::parse_or_port(&url, 80).is_ok() { url } else { host.to_owned() }
         };
@@ -223,6 +225,8 @@ impl EndpointArgs {
         if !is_set(&"endpoints") {
             let has_login =
                 self.password_file.is_some() || ["password", "auth-jwt-token"].iter().any(is_set);
+            // The defaults fill only gaps, and the pod's user does not go with the caller's own
+            // secret.
             let mut own = client_variables(&environment)?;
             own.retain(|(name, _)| !(is_set(name) || (*name == "user" && has_login)));
             environment
@@ -282,6 +286,7 @@ impl EndpointArgs {
         self.password_file.is_some() || self.flag_values().iter().any(|(_, value)| value.is_some())
     }
 
+    /// Merges the connection flags with their `ETCDCTL_*` variables. Fails if the two disagree.
     fn merge_with_environment(
         &self,
         environment: &BTreeMap<String, String>,
@@ -302,6 +307,7 @@ impl EndpointArgs {
                 return Err(Report::usage(format!("--{name} is empty"), "name a file, or omit it"));
             }
 
+            // An empty `--endpoints` is kept, so that it fails instead of selecting the default.
             if let Some(value) = flag.or_else(|| inherited.cloned())
                 && (name == "endpoints" || !value.is_empty())
             {
@@ -320,6 +326,7 @@ impl EndpointArgs {
             if !values.contains_key("user") {
                 return Err(Report::usage("--password-file has no user", "add --user NAME"));
             }
+            // The password file asks for a login, so a token must not take its place.
             values.remove("auth-jwt-token");
             values.insert("password", password::read_first_line(file)?);
         }
@@ -349,6 +356,7 @@ fn etcdctl_variable_name(flag: &str) -> String {
 }
 
 impl ConnectionSettings {
+    /// Loads the TLS files and the login of these settings, and may prompt for a password.
     fn to_remote_cluster(&self) -> Result<RemoteCluster, Report> {
         let trusts_all =
             self.parse_flag_or_default("insecure-skip-tls-verify", parse_boolean, false)?;
@@ -380,6 +388,7 @@ impl ConnectionSettings {
         };
 
         let login = self.login_credentials(password::prompt_for_password)?;
+        // An endpoint has one time limit for connecting, logging in and answering a short call.
         Ok(RemoteCluster::new(urls, tls, login, has_certificate, dial.saturating_add(command)))
     }
 

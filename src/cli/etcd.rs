@@ -84,6 +84,7 @@ pub(crate) fn run(arguments: &[String]) -> ExitCode {
         Err(error) => return report_flag_error(&error),
     };
 
+    // A repair restarts the process, which then needs the same arguments.
     allow_restart(std::env::args_os().skip(1).collect());
     match block_on(serve_etcd(settings)) {
         Ok(ProcessExit::Failed(exit)) => ExitCode::from(exit),

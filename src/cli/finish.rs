@@ -91,6 +91,7 @@ async fn finish_migration(args: &FinishArgs) -> Result<FinishResponse, Report> {
                     )
                 };
                 let finished = retry_while_transient(call, is_unavailable).await;
+                // The caller needs to know whether the migration was finished before this call.
                 return finished.map(|_| before).map_err(|why| finish_error_report(endpoint, &why));
             }
             Err(why) => failure = finish_error_report(endpoint, &why),
@@ -143,6 +144,7 @@ async fn retry_while_transient<T, F: Future<Output = Result<T, Status>>>(
     }
 }
 
+/// Converts the error of a call to `endpoint` into a report with the matching fix.
 fn finish_error_report(endpoint: &str, why: &Status) -> Report {
     let what = "cannot finish the migration";
     let text = why.message();
@@ -174,6 +176,7 @@ fn finish_error_report(endpoint: &str, why: &Status) -> Report {
         ),
     };
 
+    // The underlying cause is added only if the message does not already have it.
     let cause = Some(cause(why)).filter(|cause| !text.contains(cause));
     let text = if text == "timed out" { "no answer in time" } else { text };
     let cause = cause.map(|cause| format!(": {cause}")).unwrap_or_default();

@@ -57,6 +57,7 @@ pub(crate) fn run(args: &MemberArgs, global: &GlobalArgs) -> Result<(), Failure>
     Ok(())
 }
 
+/// Prints the result of a removal, or only its plan if `is_removed` is false.
 fn print_removal(removal: &Removal, is_removed: bool, format: OutputFormat) {
     let Removal { cluster, id, name, voters, tolerates, .. } = removal;
     if format == OutputFormat::Json {

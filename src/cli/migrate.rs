@@ -119,6 +119,7 @@ fn check_takeover(
     block_on(migration::check(data_dir, wal_dir.as_deref(), &tls))?
 }
 
+/// Prints what a takeover of the data directory needs, and what the other members run.
 fn print_takeover_check(checked: &TakeoverCheck, format: OutputFormat) {
     let TakeoverCheck {
         identity,
@@ -167,6 +168,7 @@ fn etcd_release_name(cluster_version: &str) -> Option<&str> {
     cluster_version.strip_suffix(".0").filter(|it| *it != "3.0")
 }
 
+/// Prints the result of `migrate back`. `None` means that the directory was etcd's already.
 fn print_reverted_member(returned: Option<&RevertedMember>, format: OutputFormat) {
     match (returned, format) {
         (None, OutputFormat::Json) => print(json!({"changed": false})),

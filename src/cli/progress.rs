@@ -41,6 +41,7 @@ pub(crate) async fn run_with_progress<T: Send + 'static>(
             outcome = &mut work => break outcome,
             number = signals.recv() => {
                 let exit = if number == SIGINT { EXIT_SIGINT } else { EXIT_SIGTERM };
+                // An earlier value means that this is the second signal.
                 if ended_by.replace(exit).is_some() {
                     line.clear();
                     signal_hook::low_level::exit(exit.into());
@@ -55,6 +56,7 @@ pub(crate) async fn run_with_progress<T: Send + 'static>(
     let outcome = outcome.unwrap_or_else(|why| {
         Err(Report::system(format!("the command has failed: {why}"), "try again").into())
     });
+    // A command that fails after a signal exits with the code of that signal.
     outcome.map_err(|failure| match (failure, ended_by) {
         (Failure::Other(report), Some(exit)) => Report { exit, ..*report }.into(),
         (failure, _) => failure,

@@ -62,6 +62,7 @@ fn markdown_table<const N: usize>(
     format!("{}|{}\n{rows}", line(head.map(str::to_owned)), "---|".repeat(N))
 }
 
+/// Returns the two cells of an argument's row: its syntax, and its meaning.
 fn argument_row(argument: &Arg) -> [String; 2] {
     let value = argument.get_value_names().and_then(<[_]>::first).map(ToString::to_string);
     let value = value.filter(|_| argument.get_action().takes_values());
@@ -92,6 +93,7 @@ fn shared_flags_table(command: &Command, heading: &str) -> String {
     markdown_table(["argument", "meaning"], flags.map(argument_row))
 }
 
+/// Returns the table of a command's global or own arguments; empty if it has none.
 fn arguments_table(command: &Command, is_global: bool) -> String {
     let is_listed = |argument: &&Arg| {
         let is_builtin = ["help", "version"].contains(&argument.get_id().as_str());
@@ -105,6 +107,7 @@ fn arguments_table(command: &Command, is_global: bool) -> String {
         None => argument_row(flag),
     };
     let mut rows: Vec<_> = command.get_arguments().filter(is_listed).map(row).collect();
+    // The adjacent flags of one heading all yield the same row, a link to their shared table.
     rows.dedup();
     if rows.is_empty() {
         String::new()

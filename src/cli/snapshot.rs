@@ -148,6 +148,8 @@ impl Write for GzipStdout {
     }
 }
 
+/// Saves a snapshot to `file`, to standard output, or else among the node's backups. `is_transfer`
+/// is `--transfer`: write gzip, and exit only when standard input ends.
 async fn run_save(
     file: Option<&Path>,
     is_transfer: bool,
@@ -202,6 +204,7 @@ async fn run_save(
     Ok(())
 }
 
+/// Adds a dated snapshot to `directory`, and keeps the last `keep` of its cluster.
 async fn run_save_to_series(
     directory: &Path,
     keep: NonZeroUsize,
@@ -218,10 +221,12 @@ async fn run_save_to_series(
     let reporter = progress.clone();
     let work = async move { save_to_series(remote, &directory, keep, reporter).await };
     let (saved, notes) = progress::run_with_progress(&progress, work).await?;
+    // `true` says that the snapshot came from an endpoint, not from the local node.
     print_saved(Some(saved), &notes, true, global);
     Ok(())
 }
 
+/// Prints where a snapshot came from, and how to restore it. `saved` is `None` for a stream.
 fn print_saved(
     saved: Option<SavedSnapshot>,
     notes: &SnapshotNotes,
@@ -255,6 +260,7 @@ fn print_saved(
     }
 }
 
+/// Lists the node's backups. As text, each row is printed as soon as it is known.
 async fn run_list(global: &GlobalArgs) -> Result<(), Failure> {
     let inputs = global.config_inputs();
     let format = global.format();
@@ -315,8 +321,10 @@ fn damage_reason(report: &Report) -> &str {
     report.why.as_ref().unwrap_or(&report.what)
 }
 
+/// Converts a listed snapshot to an entry of the JSON output of `snapshot list`.
 fn snapshot_to_json(snapshot: &ListedSnapshot) -> Value {
     let ListedSnapshot { file, node, time, bytes, revision } = snapshot;
+    // Without a revision, one field says why: a newer format, damage, or a check that failed.
     let (newer, damaged, unchecked) = match revision {
         Ok(_) => (None, None, None),
         Err(report) if report.is_newer() => (Some(&report.fix), None, None),
@@ -354,6 +362,7 @@ async fn run_restore(args: &RestoreArgs, global: &GlobalArgs) -> Result<(), Fail
     }
 }
 
+/// Plans the restore of this node, prints the plan, and carries it out once it is confirmed.
 async fn restore_node(
     args: &RestoreArgs,
     options: RestoreOptions,
@@ -367,6 +376,7 @@ async fn restore_node(
     let progress = Progress::default();
     let archive = archive_to_restore(args, global)?;
     let planning = move |progress: &Progress| {
+        // `chosen` describes the state that is taken from an archive; a snapshot file has none.
         let mut chosen = None;
         let fetch = || {
             let Some((settings, wanted)) = archive else { return Ok(None) };
@@ -377,6 +387,7 @@ async fn restore_node(
         Ok((plan_from(&inputs, &options, fetch, progress)?, chosen))
     };
     let (mut planned, chosen) = progress::run_blocking_with_progress(&progress, planning).await?;
+    // These flags set how far the revision of the restored store is raised.
     planned.raise(args.above_revision, args.bump_revision)?;
 
     let mut plan = plan_to_json(&planned.plan);
@@ -395,6 +406,7 @@ async fn restore_node(
             print(describe_restore_plan(&planned.plan, Timestamp::now()));
         }
     }
+    // With JSON, standard output must hold nothing but the JSON.
     match global.format() {
         OutputFormat::Json => print_error(planned.warning()),
         OutputFormat::Text => print(planned.warning()),
@@ -477,6 +489,7 @@ fn plan_to_json(plan: &RestorePlan) -> Value {
     })
 }
 
+/// Describes a restore for the operator who has to confirm it.
 fn describe_restore_plan(plan: &RestorePlan, now: Timestamp) -> String {
     let mut lines = Vec::new();
     let mut line = |name: &str, what: String| lines.push(format!("{name:<13}{}", printable(&what)));
@@ -494,6 +507,7 @@ fn describe_restore_plan(plan: &RestorePlan, now: Timestamp) -> String {
     if plan.revision_known > plan.revision {
         line("", format!("the cluster had reached {}", plan.revision_known));
     }
+    // Without a readable old store, the plan cannot tell which revisions clients have seen.
     if plan.revision_replaced.is_none() {
         let after = plan.revision_after;
         line("", format!("if clients have seen {after} or more, give --above-revision"));

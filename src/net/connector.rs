@@ -73,8 +73,10 @@ fn decode_socket_path(host: &str) -> Option<String> {
 }
 
 impl Connector {
+    /// Connects to a peer URL over TCP or a Unix socket, with TLS if its scheme asks for it.
     async fn connect(self, uri: Uri) -> io::Result<PeerStream> {
         let host = uri.host().unwrap_or_default();
+        // `name` is the name that the server's certificate must have.
         let (io, name): (Box<dyn AnyIo>, _) = match uri.scheme_str() {
             Some("unix" | "unixs") => {
                 let path = decode_socket_path(host).ok_or(io::ErrorKind::InvalidInput)?;
@@ -88,6 +90,7 @@ impl Connector {
                 let no_port = || io::Error::other(format!("dial tcp {host}: missing port"));
                 let (host, port) = host_and_port(&uri).ok_or_else(no_port)?;
                 let stream = dial(&host, port, self.local).await?;
+                // With these socket options, the kernel closes the connection if the peer is gone.
                 watch(&stream);
                 // Certificates list an IPv6 address without its interface.
                 let name = host.split('%').next().filter(|name| !name.is_empty());

@@ -53,6 +53,7 @@ fn interleave_ip_versions(addresses: Vec<SocketAddr>, local: Option<IpAddr>) -> 
     pairs.flatten().copied().take(ADDRESSES_PER_HOST_MAX).collect()
 }
 
+/// Tries the addresses in order, with overlapping attempts, and returns the first connection.
 async fn race_connections(
     addresses: Vec<SocketAddr>,
     local: Option<IpAddr>,

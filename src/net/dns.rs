@@ -56,6 +56,8 @@ impl NameServers {
         NameServers::parse_resolv_conf(&String::from_utf8_lossy(&text.unwrap_or_default()), &host)
     }
 
+    /// Parses the text of `resolv.conf`. The domain of `host`, this machine's name, is the default
+    /// search domain.
     fn parse_resolv_conf(text: &str, host: &str) -> NameServers {
         let mut found = NameServers {
             servers: Vec::new(),
@@ -139,6 +141,7 @@ impl NameServers {
 
         let mut failures = Vec::new();
         for _ in 0..self.attempts {
+            // The error lists only the failures of the last round.
             failures.clear();
             for server in &self.servers {
                 let response = timeout(self.timeout, self.query_server(*server, &question)).await;
@@ -172,6 +175,7 @@ impl NameServers {
         }
 
         let mut stream = TcpStream::connect(server).await?;
+        // Over TCP, each message follows its length in two bytes.
         let length = u16::try_from(query.len()).map_err(io::Error::other)?;
         stream.write_all(&[&length.to_be_bytes()[..], &query].concat()).await?;
         let mut response = vec![0; stream.read_u16().await?.into()];
@@ -271,6 +275,7 @@ pub fn records<const N: usize>(response: &[u8], kind: u16) -> Option<Vec<([u8; N
 fn decode_name_at(message: &[u8], mut at: usize) -> Option<(String, usize)> {
     let mut labels = Vec::new();
     let mut end = None;
+    // Compression pointers can form a loop, so the steps are limited.
     for _ in 0..NAME_DECODE_STEPS_MAX {
         match usize::from(*message.get(at)?) {
             0 => return Some((labels.join("."), end.unwrap_or(at + 1))),

@@ -71,6 +71,7 @@ impl Resolver {
         }
 
         let (mut lookup, previous) = self.join_or_start_lookup(host);
+        // With the addresses of an earlier lookup to fall back on, the caller waits only briefly.
         let patience = if previous.is_some() { SLOW_LOOKUP_WAIT } else { LOOKUP_TIMEOUT };
         let ended = async { lookup.wait_for(Option::is_some).await.ok()?.clone() };
 
@@ -84,6 +85,8 @@ impl Resolver {
         Ok(found)
     }
 
+    /// Returns the channel of the running lookup of `host`, which it starts if there is none, and
+    /// the addresses of a recent lookup.
     fn join_or_start_lookup(
         &'static self,
         host: &str,
@@ -96,6 +99,7 @@ impl Resolver {
         }
 
         let (result, lookup) = watch::channel(None);
+        // With a full cache, the lookup of a new name still runs, but is not shared or remembered.
         if let Some(name) = names.get_mut(host) {
             name.newest = lookup.clone();
         } else if names.len() < CACHED_NAMES_MAX {

@@ -16,6 +16,7 @@ const DURATION_MAX: Duration = Duration::from_secs(100 * 365 * DAY_SECONDS);
 pub fn parse_duration(text: &str) -> Option<Duration> {
     let mut sum = Duration::ZERO;
     let mut rest = if text == "0" { "0s" } else { text };
+    // Each round takes one number with its unit, such as `1h` from `1h30m`.
     loop {
         let unit_at = rest.find(char::is_alphabetic).unwrap_or(rest.len());
         let (number, tail) = rest.split_at(unit_at);

@@ -113,6 +113,7 @@ impl Tls {
     ) -> Result<ServerConfig, BadTls> {
         let TlsInner { options, pair, provider, .. } = &*self.0;
         let mut provider = provider.clone();
+        // Empty `groups` leave all key exchange groups of the provider.
         provider.kx_groups.retain(|known| groups.is_empty() || groups.contains(&known.name()));
         let builder = ServerConfig::builder_with_provider(Arc::new(provider))
             .with_protocol_versions(&options.protocol_versions())
@@ -225,6 +226,7 @@ impl Tls {
         );
     }
 
+    /// Accepts a TLS connection from `address`, and checks the client's certificate.
     async fn handshake<I>(
         &self,
         io: I,
@@ -241,6 +243,7 @@ impl Tls {
         let (name, h2, groups) = {
             let hello = start.client_hello();
             let name = hello.server_name().unwrap_or_default().to_owned();
+            // A client that offers only HTTP/1.1, or nothing, gets no ALPN protocol.
             let h2 = hello.alpn().into_iter().flatten().any(|protocol| protocol != b"http/1.1");
             let groups = self.preferred_kx_groups(hello.named_groups().unwrap_or_default());
             (name, h2, groups)
@@ -315,10 +318,12 @@ impl Tls {
         Ok(())
     }
 
+    /// Logs a rejected handshake, with the names in the client's certificate if they are known.
     fn log_rejection(&self, remote: &str, rejection: &RejectedHandshake) {
         let RejectedHandshake { server_name, names, why: error, is_end } = rejection;
         let text = self.0.options.rejection;
         match names {
+            // The client has only disconnected during the handshake.
             _ if *is_end => {
                 tracing::debug!(
                     "remote-addr" = remote,

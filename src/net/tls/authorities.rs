@@ -119,6 +119,7 @@ impl TrustStore {
 }
 
 impl TrustStoreState {
+    /// Replaces the trusted CAs by those in `content`. After an error the previous CAs stay.
     fn reload_cas(&mut self, file: TlsFile<'_>, content: Result<Vec<u8>, BadTls>) {
         let path = file.path.display().to_string();
         let parsed = match &content {
@@ -136,6 +137,7 @@ impl TrustStoreState {
                 tracing::warn!(path, %error, "{text}");
             }
         }
+        // Bad content is remembered too, so that each change is parsed and logged once.
         self.content = content;
     }
 }

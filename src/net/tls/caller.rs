@@ -24,6 +24,7 @@ pub(super) async fn check_peer_address(
 ) -> Result<(), BadTls> {
     let address = address.to_canonical();
     let CertificateNames { hosts, addresses, .. } = names;
+    // A certificate without addresses and host names is not tied to any address.
     if addresses.contains(&address) || (addresses.is_empty() && hosts.is_empty()) {
         return Ok(());
     }
@@ -32,6 +33,7 @@ pub(super) async fn check_peer_address(
     }
 
     let mut lookups = vec![check_reverse_lookup(hosts, address).boxed()];
+    // A wildcard cannot be resolved, so only the reverse lookup can match it.
     for host in hosts.iter().filter(|host| !host.starts_with("*.")) {
         lookups.push(check_host_resolves_to(host, address).boxed());
     }

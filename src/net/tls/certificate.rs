@@ -66,7 +66,7 @@ impl CertKeyPair {
         })
     }
 
-    /// Returns the pair that the files hold now, and logs nothing.
+    /// Returns the pair that the files hold now, and does not log a failure.
     pub(super) fn load(&self) -> Result<Arc<CertifiedKey>, BadTls> {
         let cert_file = TlsFile::from_path(&self.cert_file);
         let key_file = TlsFile::from_path(&self.key_file);

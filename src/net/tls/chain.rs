@@ -146,6 +146,8 @@ impl<'a> ChainSearch<'a> {
         }))
     }
 
+    /// Checks that `issuer` may sign the last certificate of `chain`, and goes on from it to a
+    /// trusted CA. `is_root` says that `issuer` is one itself.
     fn try_issuer(
         &mut self,
         chain: &mut Vec<&'a Certificate<'a>>,

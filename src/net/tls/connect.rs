@@ -64,6 +64,8 @@ impl ClientTls {
         ClientTls::with_trust(&TlsOptions::default(), Some(TrustStore::open_bundle(ca_file)?))
     }
 
+    /// Builds the configuration for outgoing connections. Without `trust`, it accepts any server
+    /// certificate.
     fn with_trust(options: &TlsOptions, trust: Option<TrustStore>) -> Result<ClientTls, BadTls> {
         let allowed = AllowedNames::from_options(options);
         let verifier =
@@ -74,6 +76,7 @@ impl ClientTls {
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(verifier));
 
+        // Without a separate client certificate, the server certificate serves both roles.
         let (cert, key) = match &options.client_pair {
             (cert, _) if cert.as_os_str().is_empty() => (&options.cert_file, &options.key_file),
             (cert, key) => (cert, key),

@@ -24,6 +24,8 @@ pub(super) fn check_not_revoked(
     check_against_crl(file, &file.read_up_to(CRL_BYTES_MAX)?, shown)
 }
 
+/// Fails if a certificate in `shown` is revoked by `content`, the bytes of `file`, or if those are
+/// malformed.
 fn check_against_crl(
     file: TlsFile<'_>,
     content: &[u8],
@@ -40,6 +42,7 @@ fn check_against_crl(
         let list = structure::parse_revocation_list(&block.der);
         lists.push(list.ok_or_else(|| malformed("holds a malformed revocation list"))?);
     }
+    // A file without such a PEM block may be a single list in DER.
     if lists.is_empty() {
         let list = structure::parse_revocation_list(content);
         let holds =

@@ -35,8 +35,11 @@ impl TlsOptions {
         )?;
 
         if let Some(path) = &self.crl_file {
+            // The flag for clients is `--client-crl-file`, although their other flags have no
+            // prefix.
             let flag = if prefix.is_empty() { flag("client-crl") } else { flag("crl") };
             // As in etcd, the server starts: the file may be written later.
+            // With no certificates to check, the call only reads and parses the list.
             if let Err(error) = crl::check_not_revoked(TlsFile { flag: &flag, path }, &[]) {
                 let text = "the revocation list cannot be used: all certificates are rejected";
                 tracing::warn!(flag, %error, "{text}");

@@ -66,6 +66,7 @@ fn sign_and_verify_chain(leaf: &[u8], middle: &[u8]) -> Result<(), String> {
 
 /// Returns the seed inputs: a plain chain, and a chain with every extension that kat reads.
 pub fn seeds() -> Vec<Vec<u8>> {
+    // The tags are those of a DNS name, an email address, a URI and an IP address.
     let names = [
         encode_der(0x82, &[b"a.test"]),
         encode_der(0x81, &[b"a@a.test"]),
@@ -75,6 +76,8 @@ pub fn seeds() -> Vec<Vec<u8>> {
     let policy = encode_der(OID, &[&[0x2a, 3]]);
     let policies = encode_extension(32, &encode_sequence(&encode_sequence(&policy)));
 
+    // The numbers are the last arcs of the OIDs: 14 and 35 key identifiers, 17 alternative names,
+    // 31 CRL distribution points, 32 policies, 37 extended key usage.
     let leaf = [
         encode_extension(14, &encode_der(OCTET_STRING, &[b"id"])),
         encode_extension(17, &encode_sequence(&names.concat())),
@@ -97,6 +100,8 @@ pub fn seeds() -> Vec<Vec<u8>> {
     ]
     .concat();
     let excluded = encode_sequence(&encode_der(0x87, &[&[10, 1, 0, 0, 255, 255, 0, 0]]));
+    // 15 is the key usage, 30 name constraints, 33 policy mappings, 36 policy constraints, and 54
+    // inhibits `anyPolicy`.
     let middle = [
         ca_flag_extension(),
         encode_extension(15, &encode_der(BIT_STRING, &[&[1, 6]])),
@@ -125,6 +130,7 @@ fn unsigned_chain(leaf: &[Vec<u8>], middle: &[Vec<u8>]) -> [Vec<u8>; 2] {
     [unsigned_certificate("leaf", "middle", leaf), unsigned_certificate("middle", "root", middle)]
 }
 
+/// Encodes the part of a certificate that its issuer signs. The names are common names.
 fn unsigned_certificate(subject: &str, issuer: &str, extensions: &[Vec<u8>]) -> Vec<u8> {
     let name = |name: &str| {
         let attribute =

@@ -118,7 +118,9 @@ pub(super) fn decode_attribute(value: &Any<'_>) -> Option<String> {
         Tag::PrintableString => {
             only(|byte| byte.is_ascii_alphanumeric() || b" '()+,-./:=?*&".contains(byte))
         }
+        // Each byte is read as a character of Latin-1.
         Tag::T61String => Some(bytes.iter().copied().map(char::from).collect()),
+        // Two bytes for each character, big-endian, perhaps with a terminating zero.
         Tag::BmpString => {
             let (units, []) = bytes.strip_suffix(&[0, 0]).unwrap_or(bytes).as_chunks::<2>() else {
                 return None;

@@ -88,6 +88,7 @@ pub(super) fn skipped_block_reason(file: &[u8]) -> Option<&'static str> {
     }
 
     let has = |text: &[u8]| contains_subslice(file, text);
+    // `MI` is how the base64 of a certificate or a large key begins.
     Some(if has(&[BYTE_ORDER_MARK, BEGIN_PREFIX].concat()) {
         "has a byte order mark (BOM) before -----BEGIN: save it as UTF-8 without BOM"
     } else if has(b"-----\r") && !has(b"-----\r\n") {
@@ -128,6 +129,8 @@ pub(super) fn quote_label(label: &str) -> String {
     format!("{:?}", label.chars().take(40).collect::<String>())
 }
 
+/// Guesses what a file without a PEM block holds. The text continues a sentence that starts with
+/// the file's name.
 fn describe_non_pem(file: &[u8]) -> &'static str {
     match file {
         _ if file.trim_ascii().is_empty() => "is empty",
@@ -135,6 +138,7 @@ fn describe_non_pem(file: &[u8]) -> &'static str {
             "is UTF-16 text: save it as UTF-8 without BOM"
         }
         [0xfe, 0xed, 0xfe, 0xed, ..] => "is a Java key store (JKS): export it as PEM",
+        // This is the base64 of `-----BEGIN`.
         _ if file.trim_ascii_start().starts_with(b"LS0tLS1CRUdJTi") => {
             "holds PEM that is encoded in base64 once more: decode it with `base64 -d`"
         }

@@ -94,9 +94,11 @@ impl Revocations {
         };
 
         for open in open {
+            // The swap lets only the first rule that rejects a connection close and log it.
             if let Some(why) = rule(&open.certificate)
                 && !open.is_revoked.swap(true, Ordering::AcqRel)
             {
+                // A connection that waits for data must wake up to notice the flag.
                 open.waker.wake();
                 let name = open.certificate.common_name.as_str();
                 tracing::warn!(event = "connection_revoked", name, why, "closed a connection");
@@ -134,6 +136,7 @@ impl Revocations {
             return Verdict::Revoked(on_revoked);
         }
 
+        // `seen` collects the accepted certificates for the next call of `take_seen`.
         if state.seen.len() < SEEN_CERTIFICATES_MAX {
             state.seen.entry(serial).or_insert_with(|| certificate.clone());
         }

@@ -39,6 +39,7 @@ pub(super) fn split_email_address(address: &str) -> Option<(String, &str)> {
 
     let domain = match quoted {
         Some(_) => rest.as_str().strip_prefix('@')?,
+        // An unquoted user must not be empty, begin or end with a dot, or have two dots in a row.
         None if user.split('.').any(str::is_empty) => return None,
         None => rest.as_str(),
     };
@@ -64,6 +65,7 @@ pub(super) fn uri_host(uri: &str) -> Option<&str> {
         return Some("");
     }
 
+    // `//` introduces a host, except that `///` without a scheme begins a path.
     let after =
         rest.strip_prefix("//").filter(|after| !scheme.is_empty() || !after.starts_with('/'));
     let Some(after) = after else {

@@ -65,6 +65,7 @@ impl HandshakeVerifier {
         host: Option<&str>,
         now: UnixTime,
     ) -> Result<(), Error> {
+        // A verifier without CAs is configured to accept any certificate.
         let Some(authorities) = &self.authorities else { return Ok(()) };
         let purpose =
             if host.is_some() { CertificatePurpose::Server } else { CertificatePurpose::Client };
@@ -96,6 +97,7 @@ impl HandshakeVerifier {
         )))
     }
 
+    /// Verifies that the key of the certificate `leaf` has signed the handshake's `message`.
     fn verify_signature(
         &self,
         message: &[u8],

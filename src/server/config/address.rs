@@ -65,6 +65,7 @@ impl Address {
     ) -> (Address, Result<(), String>) {
         let last = last.filter(|ip| !ip.is_loopback());
         if field == ADVERTISE_ADDRESS_AUTO {
+            // The node keeps its previous address for as long as the machine has it.
             let kept =
                 last.filter(|ip| is_local_address(*ip)).map(interfaces::prefer_stable_address);
             let ip =

@@ -88,6 +88,7 @@ impl MemberSettings {
                 return None;
             }
 
+            // A name is near if at most a quarter of its characters differ.
             let is_near = |known: &&str| strsim::levenshtein(known, &upper) <= known.len() / 4;
             let near = Self::VARIABLES.into_iter().filter(is_near);
             let meant = near.min_by_key(|known| strsim::levenshtein(known, &upper));

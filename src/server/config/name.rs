@@ -28,6 +28,7 @@ pub(super) fn choose_node_name(inputs: &Inputs) -> Result<String, Problem> {
         return Ok(name.clone());
     }
 
+    // The fix suggests the given name made valid, unless that yields the fallback name.
     let near = Some(node_name_from_host(name)).filter(|near| near != FALLBACK_NODE_NAME);
     let fix = format!("for example   --node-name {}", near.as_deref().unwrap_or("node-a"));
     let why = "it must be a DNS label: 1-63 of a-z, 0-9 and -, without - at either end";

@@ -248,6 +248,7 @@ pub(super) fn read_stored_fields(
         let stored = root.pointer(&format!("/{}", field.path.replace('.', "/")));
         let Some(stored) = stored.filter(|stored| !stored.is_null()) else { continue };
 
+        // kat 0.3.0 may have stored prefixes that are now refused unless they are escaped.
         let quotas = if field.path == "prefixQuotas" { stored.as_str() } else { None };
         let escaped = quotas.and_then(PrefixQuotas::escape_stored).map(Json::from);
         let stored = escaped.as_ref().unwrap_or(stored);

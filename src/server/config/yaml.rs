@@ -31,11 +31,13 @@ pub(super) fn parse(text: &str) -> Result<YamlValue, Problem> {
         })?;
         let place = to_source_span(span.start, span.end, &lines);
 
+        // `begun` is a list or a mapping that this event opens. All other events end the round.
         let begun = match event {
             Event::DocumentStart(_) => {
                 document_start = place;
                 continue;
             }
+            // An empty or null document does not count as a document.
             Event::Scalar(text, ScalarStyle::Plain, ..)
                 if open.is_empty() && ["", "~"].contains(&&*text) =>
             {
@@ -53,6 +55,7 @@ pub(super) fn parse(text: &str) -> Result<YamlValue, Problem> {
                 let quoted = style != ScalarStyle::Plain;
                 let body = YamlContent::Scalar { text: text.into_owned(), quoted };
                 let value = YamlValue { place, body };
+                // A scalar with an empty span is a value that was left out, as in `key:`.
                 add_to_parent(&mut open, &mut document, value, span.is_empty())?;
                 continue;
             }
@@ -146,6 +149,7 @@ fn add_to_parent(
         return Ok(());
     };
 
+    // In a mapping, values alternate: `key` holds the key that still waits for its value.
     match (&mut parent.body, key.take(), value.body) {
         (YamlContent::Map(map), Some((name, place)), body) => {
             // An absent value has no position, so errors point at its key.

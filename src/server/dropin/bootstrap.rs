@@ -130,19 +130,24 @@ impl BootstrapSettings {
         let own = MemberId::derived(&self.members[&self.name], &self.token);
         let identity = Origin::for_initial_member(own, &self.members, &self.token).identity;
 
+        // The other members can now learn that this one has no data, and neither serves nor votes.
         transport.beacon().set_empty();
         repairs.close(transport, Some(identity));
         repairs.maybe_start_standby_server(sockets, transport);
 
+        // `founds` is the ID of the cluster that this member would bootstrap.
         let founds = (!self.is_joining).then_some(identity.cluster);
         let found =
             lost::detect_own_data_loss(transport, repairs, &self.name, &self.members, founds)
                 .await?;
+        // `old` is the ID under which the cluster knew this member before it lost its data.
         let Some((list, old)) = found else {
             return self.resolve_origin(transport).await;
         };
 
         let others = list.members.into_iter().filter(|member| member.id != old.0);
+        // Without an ID, the name and the peer URLs identify the member. With `waits`, it waits for
+        // a majority without a time limit.
         let lost = LostMember {
             text: "the data directory is empty".to_owned(),
             cluster: Some(list.cluster),
@@ -178,6 +183,7 @@ impl BootstrapSettings {
 
         let own = MemberId::derived(&self.members[&self.name], &self.token);
 
+        // `compatible` is the cluster and its etcd release, if a migration from etcd is unfinished.
         let (clusters, compatible) = self.query_peer_member_lists(transport).await?;
 
         // The pods of a StatefulSet share their flags, so a re-added pod also has the state `new`.
@@ -236,6 +242,7 @@ impl BootstrapSettings {
             match answer {
                 Ok((list, program)) => {
                     if let Program::Stock(version) = &program {
+                        // `false` checks the version as for a cluster without authentication.
                         check_stock_version(version, false)
                             .map_err(|why| incompatible_version_error(&why))?;
                     }
@@ -248,6 +255,7 @@ impl BootstrapSettings {
             }
         }
 
+        // One member that has finished the migration shows that the cluster has finished it.
         let is_finished = programs.iter().any(|(_, program)| *program == Program::Finished);
         let release = programs.iter().filter_map(|(_, program)| program.stock_release()).min();
         let compatible = match programs.first() {
@@ -288,6 +296,7 @@ impl BootstrapSettings {
             return Err(refused(why.to_owned()));
         };
         match self.find_own_member(&newest) {
+            // A member publishes its client URLs when it starts, so this one has never served.
             Ok(own) if own.client_ur_ls.is_empty() => {
                 Ok(Origin::joined(MemberId(own.id), newest.cluster))
             }
@@ -319,6 +328,7 @@ impl BootstrapSettings {
             names.retain(|(name, urls)| {
                 let found =
                     (0..unpaired.len()).filter(|at| matches(urls, &unpaired[*at].peer_ur_ls));
+                // A name with no match, or with several, stays in `names`.
                 let [at] = found.collect::<Vec<_>>()[..] else { return true };
                 let member = unpaired.remove(at);
                 if **name == self.name {

@@ -134,6 +134,7 @@ impl V3Discovery {
         self.endpoints.iter().map(channel).collect()
     }
 
+    /// Registers this member unless the cluster is full, and waits until it has all its members.
     async fn register_and_await_members(
         &self,
         store: &EtcdStore,
@@ -168,6 +169,7 @@ impl V3Discovery {
             let found = founders.len();
             tracing::info!(size, found, "waiting for peers from discovery service");
             let next = Revision(listing.revision.0 + 1);
+            // Any change under the prefix ends the wait, and the members are listed again.
             if let Some(Err(why)) = store.watch_prefix(&prefix, next).await?.next().await {
                 return Err(why.into());
             }

@@ -159,13 +159,16 @@ impl FileSettings {
         Ok(())
     }
 
+    /// Reads one key of the file as its flag, or records it as unknown. A nested key has dots.
     fn read_key(&mut self, key: String, value: &YamlValue) -> Result<(), FlagError> {
+        // This key restricts access, so it must not be accepted without effect.
         if key == CLIENT_ALLOWED_CN_KEY {
             return match value.typed_value() {
                 TypedValue::Nothing | TypedValue::List([]) | TypedValue::Text("") => Ok(()),
                 _ => Err(FlagError::new(format!("{key} is not supported"))),
             };
         }
+        // The file has this flag only under a nested key, not under the flag's own name.
         if let Some((inside, _)) = NESTED_KEYS.iter().find(|(_, flag)| *flag == key) {
             self.warnings.push(format!("the key {key} has no effect: write it as {inside}"));
             return Ok(());
@@ -182,6 +185,7 @@ impl FileSettings {
 
         match validate_key_value(flag, &key, value) {
             Ok(text) => self.given.extend(text.map(|text| (flag.name, text))),
+            // etcd 3.7 ignores the key of a flag that it has dropped, whatever its value is.
             Err(_) if is_dropped_flag(flag) => self.unknown.push(key),
             Err(why) => return Err(why),
         }

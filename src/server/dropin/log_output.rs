@@ -59,6 +59,7 @@ pub fn start_log(flags: &Flags) -> Result<(), FlagError> {
                 format!("--log-outputs={JOURNALD_OUTPUT} cannot be combined with other outputs");
             return Err(FlagError::new(text));
         }
+        // If journald is not available, the lines go to standard error below.
         if log::write_to_journal(log::filter(level)) {
             return Ok(());
         }

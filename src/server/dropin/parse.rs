@@ -68,6 +68,7 @@ impl Flags {
         while let Some(argument) = rest.next() {
             let dashes = argument.chars().take_while(|c| *c == '-').take(2).count();
             let body = &argument[dashes..];
+            // etcd takes only flags, so any word after their end is an error.
             if argument == "--" || dashes == 0 || body.is_empty() {
                 let word = if argument == "--" { rest.next() } else { Some(argument) };
                 return match word {
@@ -106,6 +107,7 @@ impl Flags {
     /// Fails if the file or a variable is invalid, or if a flag is set both by an argument and by a
     /// variable.
     pub fn complete(mut self, environment: &BTreeMap<String, String>) -> Result<Flags, FlagError> {
+        // kat's own variables apply with a configuration file too.
         for name in MemberSettings::VARIABLES {
             self.variables.extend(environment.get(name).map(|it| (name.to_owned(), it.clone())));
         }
@@ -160,6 +162,7 @@ impl Flags {
         self
     }
 
+    /// Sets the flag `name` to `value`, or else to the next argument in `rest` if it needs one.
     fn parse_argument(
         &mut self,
         name: &str,
@@ -188,6 +191,7 @@ impl Flags {
         Ok(())
     }
 
+    /// Sets the flags that `ETCD_*` variables name. Fails if an argument has set one of them too.
     fn apply_env_variables(
         &mut self,
         environment: &BTreeMap<String, String>,
@@ -200,6 +204,7 @@ impl Flags {
                 continue;
             }
 
+            // etcd 3.7 ignores the variable of a dropped flag, so an invalid value is no error.
             let counts =
                 |flag: &&Flag| !is_dropped_flag(flag) || check_flag_value(flag, value).is_ok();
             let Some(flag) = self.find_or_translate_flag(&name).filter(counts) else {

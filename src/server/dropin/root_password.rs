@@ -63,6 +63,7 @@ pub(super) async fn watch_password_file(
             {
                 tracing::error!(why, hint = fix, "{what}");
             }
+            // A password that could not be set is not tried again until the file changes.
             known = password;
         }
     }

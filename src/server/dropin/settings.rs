@@ -90,11 +90,13 @@ impl Settings {
 
         let pod =
             PodSettings::from_variables(&flags.variables, &settings, &name, &urls.advertise_peers);
+        // `is_pod` stays true even if `--force-new-cluster` unsets `pod` below.
         let is_pod = matches!(pod, Ok(Some(_)));
         let pod = pod.map_err(FlagError::new)?;
         // The operator has declared the other pods lost.
         let pod = if replica.force_new_cluster && has_data { None } else { pod };
 
+        // The bootstrap flags count only for a new member outside a StatefulSet.
         let bootstrap = if has_data || pod.is_some() {
             None
         } else {
@@ -106,6 +108,7 @@ impl Settings {
 
         let (tokens, token_warning) = tokens::parse_auth_token_flag(flags)?;
         let mut tls = TlsSettings::from_flags(flags)?;
+        // Only a new member takes its peers from SRV records, which could be forged.
         if !has_data {
             tls.peer.require_srv_domain(flags.string_value("discovery-srv"));
         }
@@ -139,6 +142,7 @@ impl Settings {
 }
 
 impl MemberUrls {
+    /// Reads the URLs that the member listens on and advertises.
     pub(super) fn from_flags(flags: &Flags) -> Result<MemberUrls, FlagError> {
         let is_advertised = flags.is_file || flags.is_given("advertise-client-urls");
         if flags.is_given("listen-client-urls") && !is_advertised {
@@ -252,6 +256,7 @@ fn corruption_check_intervals(flags: &Flags) -> CheckIntervals {
     }
 }
 
+/// Converts the flags for raft, the store and the log to the options of the replica.
 pub(super) fn replica_options(flags: &Flags) -> Result<replica::Options, FlagError> {
     let heartbeat = flags.integer_value("heartbeat-interval");
     let election = flags.integer_value("election-timeout");
@@ -313,6 +318,7 @@ fn check_raft_timings(heartbeat: i64, election: i64) -> Result<(), FlagError> {
     Ok(())
 }
 
+/// Converts the flags for client requests to the options of the API.
 fn api_options(flags: &Flags, tokens: TokenKind) -> api::Options {
     let defaults = api::Options::default();
     let slow_after = flags.duration_value("warning-unary-request-duration");

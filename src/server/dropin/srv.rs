@@ -77,6 +77,7 @@ impl SrvDiscovery {
         })
     }
 
+    /// Looks up the SRV records of the peers, and returns the initial members with their URLs.
     async fn look_up_members(&self) -> Result<NamedMembers, String> {
         let mut own = Vec::new();
         for url in &self.advertised {
@@ -117,6 +118,7 @@ impl SrvDiscovery {
             let numbers = (0_usize..).map(|number| number.to_string());
             let mut numbers = numbers.filter(|number| *number != self.name);
             for (url, address) in found.iter().filter(|(url, _)| url.is_secure == is_secure) {
+                // A record is this member's if it resolves to the address of an advertised URL.
                 let name = match own.iter().find(|(_, own)| own == address) {
                     Some((own, _)) if own.is_secure != is_secure => {
                         missing += &format!(": {url} has scheme mismatch with expected peer {own}");

@@ -51,6 +51,7 @@ impl TlsSettings {
         let suites = flags.list_value("cipher-suites");
         TlsOptions::check_suites(&suites).map_err(FlagError::new)?;
 
+        // The client and the peer side have the same flags, apart from `name` and `prefix`.
         let side = |name: &'static str, prefix: &'static str, rejection: &'static str| {
             let flag = |flag: &str| format!("{prefix}{flag}");
             let file = |flag: &str| Some(flags.string_value(flag)).filter(|path| !path.is_empty());
@@ -150,6 +151,7 @@ impl ListenerTlsSettings {
         let options = self.prepare_tls_options(data_dir, urls)?;
         let own = &self.options;
         let has_settings = own.ca_file.is_some() || !own.cert_file.as_os_str().is_empty();
+        // `options` is `None` if no listen URL uses TLS; dialling still uses the given files.
         let for_client = if options.is_none() && has_settings {
             self.check_tls_files(own)?;
             Some(own.clone())
@@ -191,6 +193,7 @@ impl ListenerTlsSettings {
         } else if self.is_auto {
             (options.cert_file, options.key_file) =
                 self.ensure_self_signed_certificate(data_dir, urls)?;
+            // Members with self-signed certificates share no CA, so they cannot verify each other.
             options.trusts_all = true;
         } else if !is_given {
             let text = format!(

@@ -54,6 +54,7 @@ pub(super) fn parse_auth_token_flag(
     }
 }
 
+/// Reads the keys that the options of `--auth-token=jwt` name, with the method and the lifetime.
 fn parse_jwt_options(options: &BTreeMap<&str, &str>) -> Result<Jwt, FlagError> {
     let option = |name: &str| options.get(name).copied().filter(|value| !value.is_empty());
     let ttl = option("ttl").unwrap_or(JWT_TTL_DEFAULT);

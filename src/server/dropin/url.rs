@@ -64,6 +64,7 @@ pub(super) fn are_urls_equivalent(some: &[String], others: &[String]) -> bool {
         urls
     };
 
+    // Each URL must share an address with a URL of the other list, which is then used up.
     let resolve_alike = || {
         let mut unmatched: Vec<_> =
             others.iter().map(|url| resolve_url_addresses(url).ok()).collect();

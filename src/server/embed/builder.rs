@@ -211,6 +211,7 @@ impl Builder {
         self
     }
 
+    /// Validates the builder's options as flags of etcd, and converts them to settings.
     fn into_settings(mut self) -> Result<Settings, Report> {
         let invalid = |what: String| {
             Report::usage(what, "correct the options of the builder, which set etcd's flags")
@@ -232,6 +233,7 @@ impl Builder {
             if let Some(url) = urls.split(',').find(|url| url.ends_with(":0")) {
                 return Err(invalid(format!("no client or member can connect to port 0: {url}")));
             }
+            // Unless told otherwise, the member listens on the URLs that it advertises.
             self.flags.entry(listened.to_owned()).or_insert(urls);
         }
 

@@ -161,6 +161,8 @@ impl LineWriterLayer {
         LineWriterLayer { outputs, form, last_line: Mutex::new(None) }
     }
 
+    /// Writes a line. In kat's own formats, repeats of the last line are only counted, and their
+    /// summary precedes the next line that is written.
     fn write_unless_repeated(
         &self,
         metadata: &'static Metadata<'static>,
@@ -189,6 +191,7 @@ impl LineWriterLayer {
         self.write_line(metadata, message, now);
     }
 
+    /// Formats a line, and queues it for every output.
     fn write_line(&self, metadata: &Metadata<'_>, message: &LogMessage, now: Timestamp) {
         let mut line = self.form.format_line(metadata, message, now);
         line.push('\n');
@@ -255,6 +258,7 @@ fn write_unlocked(stream: &impl AsFd, level: Level, line: &str) -> io::Result<()
 }
 
 impl LineFormat {
+    /// Formats a log message as one line, without the line end.
     fn format_line(self, metadata: &Metadata<'_>, message: &LogMessage, now: Timestamp) -> String {
         match self {
             LineFormat::Human(colour) => format_human_line(*metadata.level(), message, now, colour),
@@ -310,6 +314,7 @@ fn format_timestamp_millis(now: Timestamp) -> String {
     now.strftime("%Y-%m-%dT%H:%M:%S%.3fZ").to_string()
 }
 
+/// Formats a line for people: the time, the level, the text, and the fields as `name=value`.
 fn format_human_line(level: Level, message: &LogMessage, now: Timestamp, colour: bool) -> String {
     let colour_code = match level {
         Level::ERROR => "\x1b[31m",
@@ -331,6 +336,7 @@ fn format_human_line(level: Level, message: &LogMessage, now: Timestamp, colour:
         let is_bare = |text: &str| {
             !text.is_empty() && !text.contains(|c: char| c.is_whitespace() || c.is_control())
         };
+        // A string that could be misread is shown as JSON, in quotes.
         let shown = match value {
             Value::String(text) if is_bare(text) && !text.contains('"') => text.clone(),
             other => other.to_string(),

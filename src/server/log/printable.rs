@@ -59,6 +59,7 @@ impl<S: Subscriber, T: Subscriber + Send + Sync> Layer<S> for EscapingLayer<T> {
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
         let mut texts = EscapedFields::default();
         event.record(&mut texts);
+        // `journalctl` prints only the message, so the other fields are appended to it.
         texts.repeat_in_message();
 
         let metadata = event.metadata();
@@ -68,6 +69,7 @@ impl<S: Subscriber, T: Subscriber + Send + Sync> Layer<S> for EscapingLayer<T> {
             // The new event has the same fields, all of them as text.
             let fields = metadata.fields();
             let Some(first) = fields.iter().next() else { return };
+            // The array has a fixed size, so its unused places name any field, with no value.
             let mut values: [(&Field, Option<&dyn Value>); EVENT_FIELDS_MAX] =
                 [(&first, None); EVENT_FIELDS_MAX];
             for (place, (field, text)) in values.iter_mut().zip(&texts.0) {

@@ -109,6 +109,8 @@ impl Spool {
 
         let begin = Instant::now();
         let number = state.queued;
+        // The budget is the time that callers may still wait. It refills with a fixed part of the
+        // time that has passed, so a slow output cannot stall the process.
         let (left, since) = state.budget;
         let budget = (left + begin.saturating_duration_since(since) / WAIT_BUDGET_DIVISOR)
             .min(WAIT_BUDGET_MAX);
@@ -120,6 +122,7 @@ impl Spool {
         state.budget = (budget.saturating_sub(begin.elapsed()), Instant::now());
     }
 
+    /// Writes the queued lines in order, and reports dropped lines. Never returns.
     fn run_writer_thread(&self) {
         loop {
             let mut state = self.state.lock();
@@ -135,6 +138,7 @@ impl Spool {
             state.bytes -= bytes;
             state.written += 1;
             state.writing_since = None;
+            // The warning is itself a queued line, so it waits until the queue has room.
             let has_room = state.bytes <= QUEUED_BYTES_MAX / 2;
             let lines = if has_room { std::mem::take(&mut state.dropped) } else { 0 };
             drop(state);

@@ -137,6 +137,7 @@ pub(super) fn start_du_service(
     run_size_sampler(replica.clone(), samples)
 }
 
+/// Answers `du`: the sizes under a prefix, and their growth since the oldest sample.
 async fn handle_du_query(
     replica: Replica,
     samples: Arc<SizeSamples>,
@@ -148,6 +149,7 @@ async fn handle_du_query(
         return Err(Status::invalid_argument(problem));
     }
 
+    // The result is ignored: without a quorum, the member still reports its own store.
     timeout(READ_INDEX_TIMEOUT, replica.linearize()).await.ok();
     let limit = arguments.limit.unwrap_or(REPORT_ROWS_DEFAULT);
     let work = move || {
@@ -165,6 +167,7 @@ async fn handle_du_query(
     spawn_blocking(work).await.map_err(|why| Status::internal(why.to_string()))
 }
 
+/// Builds a report with at most `limit` rows. The caller fills in `member` and `growth_seconds`.
 fn build_du_report(reader: &Reader, sample: &SizeSample, prefix: &[u8], limit: usize) -> Report {
     let revision = reader.revision();
     let listing = reader.list_prefixes(prefix);
@@ -198,6 +201,7 @@ fn build_du_report(reader: &Reader, sample: &SizeSample, prefix: &[u8], limit: u
         revision,
         growth_seconds: 0,
         complete: listing.is_complete,
+        // The row for the other groups is the total minus the rows that are shown.
         others: has_others.then(|| rows.iter().fold(total.clone(), subtract_row)),
         total,
         rows,
@@ -239,6 +243,7 @@ fn take_size_sample(reader: &Reader) -> (Instant, Arc<SizeSample>) {
     (Instant::now(), Arc::new(SizeSample::of(reader)))
 }
 
+/// Samples the store's sizes periodically, so that `du` can report their growth. Never returns.
 async fn run_size_sampler(replica: Replica, samples: Arc<SizeSamples>) {
     // The entries that a member replays or fetches at its start are no growth.
     while replica.status().leader.is_none() {

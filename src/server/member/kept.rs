@@ -41,6 +41,7 @@ pub(super) fn set_aside_damaged_files(
         synced::rename(part, &target)?;
     }
 
+    // The kept files must leave room for a snapshot and a backup.
     let needed = room_to_keep(directory_size_bytes(&directory));
     let mut all = list_old_store_dirs(member_dir);
     // The files of this repair are deleted last.

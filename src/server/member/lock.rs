@@ -103,6 +103,7 @@ impl Lock {
         }
     }
 
+    /// Waits for the exclusive lock, and pins the directory. An error of `may_wait` ends the wait.
     async fn acquire_with_retries(
         data_dir: &Path,
         may_wait: impl Fn() -> Result<(), Report>,

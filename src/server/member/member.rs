@@ -264,6 +264,7 @@ impl Member {
         loop {
             match self.try_publish_attributes(name, client_urls).await {
                 Ok(()) => {
+                    // The fingerprint of how the cluster began needs its first applied command.
                     let replica = self.replica.clone();
                     spawn_blocking(move || replica.complete_history()).await.ok();
                     return Ok(());
@@ -335,6 +336,7 @@ impl Member {
         Ok(())
     }
 
+    /// Makes one attempt to publish the member's name and client URLs, and to read linearizably.
     async fn try_publish_attributes(
         &self,
         name: &str,
@@ -361,6 +363,7 @@ impl Member {
 
         // Sets the first cluster version. Later the raft leader updates it in `versions.rs`.
         if replica.reader().cluster_version().is_none() {
+            // The caller retries after this error, until the raft leader has set the version.
             if !replica.status().is_leader {
                 return Err(Unavailable::TimedOut.into());
             }

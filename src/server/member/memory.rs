@@ -59,6 +59,7 @@ pub fn limit_memory(setting: MemoryLimit) {
     refresh_memory_limit();
 }
 
+/// Sets the memory budget from the setting and the cgroup's limit, whichever is lower.
 fn refresh_memory_limit() {
     // Held until the limit is set, so that an older setting cannot overwrite a newer one.
     let setting = MEMORY_LIMIT_SETTING.lock();
@@ -70,6 +71,7 @@ fn refresh_memory_limit() {
         }
     });
 
+    // One thread watches for memory pressure, from the first time that there is a limit.
     if budget::limit().is_some()
         && let Some(&notify) = MEMORY_PRESSURE_CALLBACK.get()
     {
@@ -118,6 +120,8 @@ pub(super) fn register_memory_status(observer: &Observer, api: &Api, replica: Re
 pub(super) async fn run_memory_monitor(replica: Replica) {
     let mut known = None;
     let mut logged = None;
+    // `quiet` counts the checks without a shortage. After enough of them, the warning in `logged`
+    // may be logged again.
     let mut quiet = 0;
     loop {
         let memory = MemoryUsage::measure(&replica);

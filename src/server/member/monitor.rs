@@ -56,6 +56,7 @@ pub async fn watch_health(replica: Replica) {
 }
 
 impl HealthMonitor {
+    /// Records the member's current health, and returns the changes that should be logged.
     fn detect_changes(
         &mut self,
         now: Duration,
@@ -81,6 +82,7 @@ impl HealthMonitor {
         }
 
         let since = *self.leaderless.get_or_insert(now);
+        // `reminded` is the time at which the lost quorum was last logged.
         let next = match self.reminded {
             Some(last) => last + NO_QUORUM_LOG_INTERVAL,
             None => since + QUORUM_LOSS_THRESHOLD,
@@ -93,6 +95,7 @@ impl HealthMonitor {
     }
 }
 
+/// Logs an alarm that was raised or cleared, or the loss or return of a quorum.
 fn log_health_change(notice: &HealthChange, replica: &Replica) {
     let of = |alarm: &AlarmMember| (alarm_name(alarm), format!("{:x}", alarm.member_id));
     match notice {

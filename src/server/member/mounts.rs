@@ -117,6 +117,7 @@ fn find_absent_mount(
             directory.starts_with(path) || !mounted.iter().any(|mount| mount.path == *path)
         })
         .map(|(path, file)| (canonicalize_existing_part(&path), MountEvidence::Listed(file)));
+    // `seen` is a mount point that was recorded earlier; the command deletes that record.
     let seen = seen.map(|SeenMount { path, record }| {
         let command = format!("kat-agent forget {record} --data-dir {}", quoted(&data_dir));
         (path, MountEvidence::Seen(command))

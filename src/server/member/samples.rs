@@ -80,6 +80,7 @@ impl RevisionSampleFile {
             let path = self.path.clone();
             let new = self.path.with_extension("new");
             let write = move || synced::replace(&path, &new, text.as_bytes(), DEFAULT_MODE);
+            // `has_failed` limits the warning to the first failure.
             if let Ok(Err(why)) = spawn_blocking(write).await
                 && !std::mem::replace(&mut self.has_failed, true)
             {
@@ -130,6 +131,7 @@ impl RevisionSamples {
         format!("{:08x}\n{body}", crc32c::crc32c(body.as_bytes()))
     }
 
+    /// Parses the text of `encode`; `None` if it is damaged or belongs to another cluster.
     fn decode(text: &str, cluster: u64, time_of_day: i64) -> Option<RevisionSamples> {
         let (checksum, body) = text.split_once('\n')?;
         let mut lines = body.lines().map(|line| line.split_once(' '));
@@ -141,9 +143,12 @@ impl RevisionSamples {
         }
 
         let written: i64 = written.parse().ok()?;
+        // `stopped` is the time since the file was written. A clock that was not set, or that has
+        // gone back, adds none.
         let stopped =
             if written < VALID_UNIX_MILLIS_MIN { 0 } else { time_of_day.max(written) - written };
 
+        // Times count from the opening of the file, so those of earlier runs are negative.
         let sample = |line: Option<(&str, &str)>| {
             let (age, revision) = line?;
             Some((-stopped.checked_add(age.parse().ok()?)?, revision.parse().ok()?))

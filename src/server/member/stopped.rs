@@ -65,6 +65,7 @@ impl StoppedMember {
         let place = fs::canonicalize(&place).map_err(|why| disk("read", &place, &why))?;
 
         let temporary = env::temp_dir();
+        // Unless the member is damaged, the copy is tried again in memory, where it may fit.
         let read = copy_and_read_member(&temporary, &place, options).or_else(|first| {
             if first.is_damage() {
                 return Err(first);
@@ -194,6 +195,7 @@ fn copy_engine_files(parent: &Path, place: &Path, engines: &[&str]) -> io::Resul
         let engine = engine?;
         let name = engine.file_name().to_string_lossy().into_owned();
         let kind = name.split_once('.').map_or(&*name, |(kind, _generation)| kind);
+        // Every generation of a store is copied, but of the log only the one without a suffix.
         let is_wanted = engines.contains(&kind) && (kind != LOG || name == LOG);
         if !is_wanted || !engine.path().is_dir() {
             continue;

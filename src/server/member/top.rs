@@ -133,6 +133,7 @@ struct MemberLoadEntry<'a> {
     report: &'a LoadReport,
 }
 
+/// Merges the members' load reports into the rows of `top`, the heaviest first.
 fn merge_load_reports(
     Arguments { by, limit }: Arguments,
     answers: &[MemberAnswer<LoadReport>],
@@ -157,6 +158,7 @@ fn merge_load_reports(
         work += report.work as f64;
 
         for entry in &report.entries {
+            // Entries form one row if they agree in what `by` groups by. The other part is `None`.
             let keys = (by != LoadGrouping::Client).then_some(key_and_operation(entry));
             let client =
                 matches!(by, LoadGrouping::Client | LoadGrouping::Watch).then_some(&entry.client);
@@ -180,6 +182,7 @@ fn key_and_operation(entry: &LoadEntry) -> (Option<&str>, bool, &str) {
 /// processor time of all calls in the cluster.
 fn sum_into_row(parts: &[MemberLoadEntry<'_>], work: f64, estimate: bool) -> Option<Row> {
     let mut counts = Counts::default();
+    // A share is the work of one client on one key and operation, summed over the members.
     let mut shares = BTreeMap::<_, u64>::new();
     for MemberLoadEntry { entry, .. } in parts {
         counts.add(&entry.counts);
@@ -187,6 +190,7 @@ fn sum_into_row(parts: &[MemberLoadEntry<'_>], work: f64, estimate: bool) -> Opt
         *share = share.saturating_add(entry.counts.work);
     }
 
+    // The row shows the entry with the largest share as its example.
     let rank = |MemberLoadEntry { entry, .. }: &&MemberLoadEntry<'_>| {
         let share = shares.get(&(&entry.client, key_and_operation(entry))).copied();
         Reverse((share, entry.counts.work))

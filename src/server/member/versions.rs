@@ -62,10 +62,12 @@ pub(crate) async fn update_cluster_version(
     peers: &Transport,
 ) -> Result<(), Failure> {
     let reader = replica.reader();
+    // In the compatible phase of a migration, kat sets only the first cluster version.
     if reader.is_compatible() && reader.cluster_version().is_some() {
         return Ok(());
     }
 
+    // Each entry has a member's version and newest store format, or `None` if they are unknown.
     let others = query_peer_versions(replica, peers).await;
     if reader.is_compatible() && others.iter().any(Option::is_none) {
         return Err(Unavailable::TimedOut.into());

@@ -58,12 +58,15 @@ pub(crate) async fn supervise_migration(
     }
 }
 
+/// Watches a compatible member until the migration is finished, and then removes etcd's old files.
+/// Returns only if this member has diverged.
 async fn monitor_migration_phase(
     replica: &Replica,
     peers: &Transport,
     files: MigrationPaths,
 ) -> Report {
     let event = "migration_phase";
+    // The pin makes a later removal fail if the path of the WAL leads to another directory by then.
     let wal = files.pin_wal_dir();
 
     if replica.reader().is_compatible() {
@@ -122,6 +125,7 @@ async fn await_migration_finish(replica: &Replica, peers: &Transport) {
 /// that of a quorum of stock etcd members, with a description of the difference.
 async fn compare_until_diverged(replica: &Replica, peers: &Transport) -> String {
     let mut next_scan = Instant::now();
+    // `compacted` is the revision of the last compaction hash that was compared.
     let mut compacted = 0;
     loop {
         sleep(MIGRATION_POLL_INTERVAL).await;
@@ -141,6 +145,7 @@ async fn compare_until_diverged(replica: &Replica, peers: &Transport) -> String 
                 next_scan = Instant::now() + HASH_COMPARE_INTERVAL;
                 log_unsupported_stock_versions(replica, peers).await;
                 let reader = replica.reader().clone();
+                // Revision 0 is the current revision.
                 let Ok(Ok(hashed)) = run_blocking(move || reader.hash_kv(0)).await else {
                     continue;
                 };
@@ -150,6 +155,7 @@ async fn compare_until_diverged(replica: &Replica, peers: &Transport) -> String 
         };
 
         let mut hashes = query_peer_hashes(replica, peers, own).await;
+        // Without any key, a scan and a compaction give different hashes, which proves nothing.
         if hashes.values().any(|hash| *hash != own.hash)
             && !has_keys_at_revision(replica, own.revision).await
         {
@@ -280,6 +286,7 @@ enum HashComparison {
     Differ(Vec<MemberId>),
 }
 
+/// Compares this member's hash `own` with the `hashes` of its peers.
 fn classify_hashes(
     own: u32,
     hashes: &BTreeMap<MemberId, u32>,
@@ -291,6 +298,7 @@ fn classify_hashes(
     }
 
     let stock = hashes.iter().filter(|(id, _)| is_stock(**id) && voters.contains(id));
+    // Only a hash that a quorum of the voters has on stock etcd counts as the right one.
     let reference = majority(stock.map(|(_, hash)| *hash), voters.len());
     if let Some(hash) = reference
         && hash != own

@@ -103,6 +103,7 @@ async fn check_member_list_roles(
     stock: &Member,
     version: &str,
 ) -> Result<(), Report> {
+    // kat can correct a member that is listed as a voter, if this release overwrites roles.
     let is_lasting = |member: &&Member| member.is_learner || !overwrites_role(version);
     for Member { id, is_learner, .. } in plan.takeover.mislisted().iter().filter(is_lasting) {
         let asking = timeout(PEER_QUERY_TIMEOUT, transport.members_and_program(&stock.peer_ur_ls));

@@ -95,6 +95,7 @@ pub(super) async fn monitor_etcd_quota(replica: &Replica, files: &MigrationPaths
     loop {
         let Sizes { in_use, quota, .. } = replica.reader().sizes();
         let rows = in_use.unsigned_abs();
+        // etcd counts the pages of its file, which take up to a quarter more than kat's rows.
         let Some(excess) = QuotaExcess::if_near_quota(rows + rows / 4, quota) else {
             sleep(QUOTA_CHECK_INTERVAL).await;
             continue;

@@ -37,6 +37,8 @@ impl Cgroups {
         )
     }
 
+    /// Finds the cgroups that can limit memory, from the texts of `/proc/self/cgroup` (`groups`)
+    /// and `mountinfo` (`mounts`). `usual` lists mount points that are tried in any case.
     fn parse(groups: &str, mounts: &str, usual: &[&str]) -> Cgroups {
         let has_memory = |list: &str| list.split(',').any(|name| name == "memory");
         let mut places = Vec::new();
@@ -54,6 +56,8 @@ impl Cgroups {
             }
 
             let mounted = mounts.lines().filter_map(|line| {
+                // Before the dash, the fourth and fifth fields are the mount's root and mount
+                // point. After it come the file system's type, its source and its options.
                 let (mount, system) = line.split_once(" - ")?;
                 let mut mount = mount.split(' ').skip(3);
                 let mut system = system.split(' ');

@@ -43,6 +43,7 @@ pub(super) fn read_manifest(path: &str) -> Result<Launch, String> {
     let user = [(container, "securityContext.runAsUser"), (&pod, "spec.securityContext.runAsUser")];
     let user = user.iter().find_map(|(parent, path)| field(parent, path));
 
+    // A manifest outside the active path was moved away to make the kubelet stop the pod.
     let is_stopping = path != ACTIVE_MANIFEST;
     let start_command = if is_stopping {
         format!("mv {} {ACTIVE_MANIFEST}", quoted(Path::new(path)))

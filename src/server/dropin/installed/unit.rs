@@ -39,6 +39,7 @@ pub(super) fn read_unit(unit: &str) -> Result<Option<Launch>, String> {
     }
     for file in shown.lines().filter_map(|line| line.strip_prefix("EnvironmentFiles=")) {
         let Some((path, is_optional)) = file.rsplit_once(" (ignore_errors=") else { continue };
+        // A pattern is not expanded here, so it must fail instead of passing for a missing file.
         let may_be_missing = is_optional == "yes)" && !path.contains(['*', '?', '[']);
         // systemd accepts any bytes in a comment, and takes a byte order mark for part of a name.
         match small_file::read(path, CONFIG_BYTES_MAX) {
@@ -50,11 +51,13 @@ pub(super) fn read_unit(unit: &str) -> Result<Option<Launch>, String> {
         }
     }
 
+    // An entry unsets a variable by its name, or only if it has the given value.
     for unset in split_words(property("UnsetEnvironment=").unwrap_or_default()) {
         environment
             .retain(|name: &String, value| unset != *name && unset != format!("{name}={value}"));
     }
 
+    // The property reads `{ path=PROGRAM ; argv[]=WORDS ; ... }`.
     let (program, rest) = start.split_once(" ; argv[]=").ok_or("it has no command")?;
     let command = rest.split(" ; ").next().unwrap_or(rest);
     let mut command = substitute_variables(command, &environment);
@@ -171,6 +174,7 @@ fn split_words(text: &str) -> Vec<String> {
     words
 }
 
+/// Parses the `NAME=value` lines of a file that `EnvironmentFile` names.
 fn parse_environment_file(text: &str) -> BTreeMap<String, String> {
     let mut rest = text.chars().peekable();
     let mut variables = BTreeMap::new();
@@ -178,6 +182,7 @@ fn parse_environment_file(text: &str) -> BTreeMap<String, String> {
     while let Some(c) = rest.next() {
         if c == '\n' {
             name.clear();
+        // In a comment line, `=` starts no value, and the line end discards the text.
         } else if c != '=' || name.trim_start().starts_with(['#', ';']) {
             name.push(c);
         } else {

@@ -55,6 +55,7 @@ impl KubernetesClient {
     /// Creates a client for the StatefulSet `name`, from the variables and files that every pod
     /// has.
     pub(super) fn from_pod_environment(name: &str) -> Result<KubernetesClient, String> {
+        // The name becomes a part of request paths.
         if !name.bytes().all(|it| it.is_ascii_lowercase() || b"0123456789-.".contains(&it)) {
             return Err("it must be the name of a StatefulSet in the pod's namespace".to_owned());
         }
@@ -63,6 +64,7 @@ impl KubernetesClient {
         let host = variable("KUBERNETES_SERVICE_HOST")?;
         let host = if host.contains(':') { format!("[{host}]") } else { host };
         let ca = Path::new(SERVICE_ACCOUNT_DIR).join("ca.crt");
+        // The client sees no proxy variables, so its requests go directly to the API server.
         Ok(KubernetesClient {
             server: format!("{host}:{}", variable("KUBERNETES_SERVICE_PORT")?),
             namespace: read_service_account_file("namespace")?,
@@ -103,6 +105,7 @@ impl KubernetesClient {
                 .body(Bytes::new());
         let request = request.map_err(|why| KubernetesError::Silent(why.to_string()))?;
 
+        // The client limits connecting and the rest separately; `timeout` limits their sum.
         let sending =
             Box::pin(self.client.send(request, (API_RESPONSE_TIMEOUT, API_RESPONSE_TIMEOUT)));
         let response = timeout(API_RESPONSE_TIMEOUT, sending).await;
@@ -157,6 +160,8 @@ fn parse_retry_after(headers: &axum::http::HeaderMap) -> Option<Duration> {
     Some(RETRY_AFTER_MAX.min(Duration::from_secs(seconds)))
 }
 
+/// Reads the API's response for a `StatefulSet`. `Silent` may be temporary; `Gone` means
+/// that the set is deleted, or that the members cannot follow it.
 fn parse_stateful_set(
     status: StatusCode,
     body: &Value,

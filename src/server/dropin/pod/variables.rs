@@ -142,6 +142,7 @@ pub fn upload_path(
         return Ok(path);
     }
 
+    // The value `-` makes the pod wait for an uploaded snapshot.
     if non_empty_variable(environment, RESTORE_VARIABLE) != Some("-") || member_exists(data_dir)? {
         let fix = "nothing was changed. Uninstall the release, delete its claims, and install it \
                    with startFromSnapshot.enabled=true; without the chart, with KAT_RESTORE=-";

@@ -96,6 +96,7 @@ impl ProxyFlags {
                 None if boolean_flags(proxy).contains(&flag) => (flag, Some("true")),
                 None => (flag, rest.next().map(String::as_str)),
             };
+            // The defaults list every flag, so a name without one is unknown.
             let known = flags.0.get_mut(name);
             let known = known.ok_or_else(|| FlagError::new(format!("unknown flag: --{name}")))?;
             let missing = || FlagError::new(format!("flag needs an argument: --{name}"));

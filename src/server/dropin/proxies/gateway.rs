@@ -74,6 +74,7 @@ pub(super) async fn run_gateway(flags: &ProxyFlags) -> Result<Infallible, FlagEr
     notify(&[NotifyState::Ready]);
 
     let urls: Vec<_> = endpoints.all.iter().map(|endpoint| endpoint.url.clone()).collect();
+    // This starts health probes, which carry no secret and so accept any server certificate.
     let backends = Backends::blind(&urls);
     loop {
         match listener.accept().await {
@@ -146,6 +147,7 @@ impl GatewayBalancer {
         ranked.sort_by_key(|(rank, _)| *rank);
 
         let mut order = Vec::new();
+        // Endpoints of equal rank take turns at being first, by weight if they have weights.
         for class in ranked.chunk_by(|one, other| one.0 == other.0) {
             let mut class: Vec<_> = class.iter().map(|(_, endpoint)| *endpoint).collect();
             let first = pick_by_weight(&class, turn).unwrap_or(turn % class.len());
@@ -208,6 +210,7 @@ impl GatewayEndpoint {
         let address = url_host_and_port(url.split_once("://").map_or(url, |(_, rest)| rest));
         let (host, port) = split_host_port(address)
             .map_err(|why| FlagError::new(format!("error parsing endpoint {url:?}: {why}")))?;
+        // A URL escapes the `%` before the interface of an IPv6 address.
         let host = host.replacen("%25", "%", 1);
         let url = match url.split_once("://") {
             Some((scheme, _)) => format!("{}://{address}", scheme.to_ascii_lowercase()),

@@ -28,12 +28,15 @@ fn undo_stopped_error(why: impl Display) -> Error {
 }
 
 impl Archiver {
+    /// Plans an undo, and writes it if `arguments.confirm` is set. Otherwise it only reports the
+    /// plan.
     pub(super) async fn handle_undo_query(
         self: Arc<Self>,
         arguments: undo::Arguments,
     ) -> Result<undo::Report, Error> {
         self.replica.linearize().await.map_err(undo_stopped_error)?;
         let target = arguments.target;
+        // The plan skips the keys under `internal`: on a node, the agent's own keys.
         let internal = self.files.as_ref().map(|_| NODE_KEY_PREFIX);
         let plan = move |past: &HistoryReader| undo::plan(past, &target, internal);
         let undo::Plan { mut report, txns, expected } = self.with_history_reader(plan).await?;
@@ -72,9 +75,11 @@ impl Archiver {
             );
         }
 
+        // `expected` lists the Kubernetes objects that must exist after a namespace is restored.
         if arguments.confirm
             && let Some(expected) = expected
         {
+            // Kubernetes needs time to react, but only if the undo has written something.
             let pause = if txns.is_empty() { Duration::ZERO } else { LOST_OBJECT_CHECK_DELAY };
             report.lost = Some(self.find_lost_objects(expected, pause).await?);
         }
@@ -83,6 +88,7 @@ impl Archiver {
             report.count(steps, responses.get(at));
         }
         match report.loss() {
+            // A client of 0.3.0 does not read `lost` in the report, so it gets an error instead.
             Some(loss) if !arguments.reads_lost => Err(loss),
             _ => Ok(undo::Report { done: arguments.confirm, ..report }),
         }

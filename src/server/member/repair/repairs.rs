@@ -139,6 +139,7 @@ impl Repairs {
         });
 
         let for_metrics = Repairer::clone(self);
+        // `false` says that the member is open, not closed for a repair.
         member.api().add_gauges(move || for_metrics.gauges(false));
 
         let pruning = run_old_store_pruning(self.data_dir.join(MEMBER), replica.reader().clone());

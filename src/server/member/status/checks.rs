@@ -91,6 +91,7 @@ pub(super) async fn identify_peer(
     select_ok(attempts).await.map(|(found, _)| found)
 }
 
+/// Asks who answers at `url`, and fails unless that can be the member `id` of this cluster.
 async fn identify_peer_at_url(
     observer: &Observer,
     id: MemberId,
@@ -102,6 +103,7 @@ async fn identify_peer_at_url(
         return Err(PeerUnreachable { fault: Fault::OtherCluster, reason });
     }
 
+    // Stock etcd reports no member ID, and can be a member only during a migration.
     if found.member.is_none() && !observer.replica.reader().is_compatible() {
         let reason = "stock etcd answers there".to_owned();
         return Err(PeerUnreachable { fault: Fault::OtherCluster, reason });

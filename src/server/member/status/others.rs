@@ -71,6 +71,7 @@ fn fill_row_from_report(Row { node, extra }: &mut Row, report: MemberStatusRepor
     extra.notes = notes;
 }
 
+/// Returns the status row of a peer. A peer that cannot be queried is shown as down.
 async fn query_peer_row(observer: &Observer, member: &Member) -> Row {
     let mut row = Row::of(member);
     let Err(PeerUnreachable { fault, reason }) =
@@ -101,6 +102,7 @@ async fn fill_row_from_peer(
     let commit = observer.replica.status().commit;
     let (url, found) = identify_peer(observer, member).await?;
     let answer = timeout(PEER_STATUS_TIMEOUT, async {
+        // Only stock etcd reports no member ID.
         if found.member.is_none() {
             return fill_stock_etcd_row(observer, &url, row).await;
         }
@@ -137,6 +139,7 @@ async fn fill_stock_etcd_row(observer: &Observer, url: &str, row: &mut Row) -> i
     Ok(())
 }
 
+/// Fetches a peer's status report into `row`, and estimates how far its clock is ahead.
 async fn fetch_peer_report(observer: &Observer, url: &str, row: &mut Row) -> io::Result<()> {
     let sent = Timestamp::now();
     let begin = Instant::now();
@@ -156,6 +159,7 @@ async fn fetch_peer_report(observer: &Observer, url: &str, row: &mut Row) -> io:
 
     let ahead = report.facts.now.as_millisecond() - sent.as_millisecond() - half;
     observer.timeline.save_peer_facts(&report.facts);
+    // A difference within the uncertainty of the measurement counts as none.
     row.node.clock_ahead_millis = Some(if ahead.abs() <= half + 1 { 0 } else { ahead });
     fill_row_from_report(row, report);
     Ok(())

@@ -42,6 +42,7 @@ fn describe_duplicate_permissions(
     let key = key_text(&duplicates[0].key);
     let end = key_text(&duplicates[0].range_end);
     let range_end = &duplicates[0].range_end[..];
+    // In etcd, an empty end means a single key, and a zero byte all keys from `key` on.
     let (range, arguments) = match range_end {
         b"" => (key.clone(), key.clone()),
         b"\0" => (format!("the keys from {key}"), format!("{key} --from-key")),

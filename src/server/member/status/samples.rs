@@ -94,6 +94,7 @@ impl CounterReading {
         memory: u64,
     ) -> Sample {
         let seconds = (self.at - before.at).as_secs_f64().max(0.001);
+        // `times` holds the latency histograms in this order. The sample has milliseconds.
         let [sync, read, write] = [0, 1, 2].map(|at| {
             let seconds = p99_seconds(&histogram_delta(&self.times[at], &before.times[at]));
             seconds.map(|seconds| round_to_hundredths(seconds * 1000.0))
