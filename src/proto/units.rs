@@ -59,7 +59,7 @@ pub fn size(bytes: u64) -> String {
     let tenths = (u128::from(bytes) * 10) >> (10 * power);
     let unit = UNITS[power as usize];
     match tenths {
-        0..100 if tenths % 10 > 0 => format!("{}.{}{unit}", tenths / 10, tenths % 10),
+        0..100 if !tenths.is_multiple_of(10) => format!("{}.{}{unit}", tenths / 10, tenths % 10),
         _ => format!("{}{unit}", tenths / 10),
     }
 }

@@ -5,10 +5,11 @@ use std::fs;
 use rustix::process::Signal;
 
 use super::access::must;
-use super::joining::{B, members, node, token};
+use super::joining::members;
 use super::power_cuts::{FIRST_NODE, RESTORE, start, start_on, words};
 use super::restores::save_and_stop;
 use super::{Host, Process, until};
+use crate::support::node::{B, node, token};
 use crate::support::power::{END, VolatileDisk};
 
 /// The exit code of a node that was removed, or whose cluster was replaced.
