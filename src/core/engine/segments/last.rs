@@ -231,3 +231,19 @@ fn create_temporary_file(directory: &Path) -> io::Result<File> {
         it.read(true).create(true).truncate(true)
     })
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_write_that_fails_is_reported_and_not_repeated() {
+        let folder = tempfile::tempdir().unwrap();
+        let mut segment = OpenSegment::create(folder.path(), 1, 0, 1, &Batch::default()).unwrap();
+        let end = segment.end;
+        segment.file = File::options().write(true).open("/dev/full").unwrap();
+
+        let error = segment.append(&Batch::default(), 0).unwrap_err();
+        assert_eq!((error.kind(), segment.end), (io::ErrorKind::StorageFull, end));
+    }
+}
