@@ -16,6 +16,7 @@ use super::files::{
 };
 use super::quota::{self, QuotaExcess};
 use super::takeover;
+use super::wal_owner::{find_owner, is_written_by};
 use crate::errors::{Failure, Kind, Report, damaged, disk};
 use crate::member::repair::{PEERS, RECORD, SCRUB_RESULT_FILE};
 use crate::member::{
@@ -24,7 +25,7 @@ use crate::member::{
 };
 use kat_core::engine::{pinned, synced};
 use kat_core::replica::Identity;
-use kat_core::replica::stock::{EtcdExport, NoWayBack, TakeoverError, wal_owner};
+use kat_core::replica::stock::{EtcdExport, NoWayBack};
 use kat_proto::ids::LogIndex;
 
 /// The name of the first file of a WAL: its sequence number, and the index that it begins with.
@@ -72,21 +73,17 @@ pub fn back(data_dir: &Path, wal_dir: Option<&Path>) -> Result<Option<RevertedMe
         files.wal_dir = known;
     }
 
-    // Completing an interrupted takeover renames all WAL files there, and they are deleted later.
-    if !files.has_etcd_database() && has_foreign_wal(&files.member_dir, &files.wal_dir)? {
-        return Err(foreign_wal_error(&files.wal_dir).into());
+    // The steps below rename and delete the files of the WAL directory.
+    if !files.has_etcd_database() {
+        refuse_foreign_wal(&files)?;
     }
     recover_interrupted_revert(&files)?;
     takeover::complete_committed_takeover(&files)?;
     let mut returned = None;
     // This refuses a directory with both stores, so `snap/db` can only appear by the exchange.
     if !files.has_etcd_database() || files.exists(LOG) {
-        let converted = with_engines(data_dir, |engines| {
-            convert_to_etcd_format(
-                &files,
-                &EtcdExport::new(engines).map_err(|why| cannot_revert_error(&why))?,
-            )
-        });
+        let converted =
+            with_export(&files.member_dir, |member| convert_to_etcd_format(&files, member));
         // This discards etcd's files after a failure, and kat's after a success.
         let resumed = recover_interrupted_revert(&files);
         returned = Some(converted?);
@@ -170,6 +167,11 @@ pub(super) fn recover_interrupted_revert(files: &MigrationPaths) -> Result<(), R
     if !files.exists(MIGRATE_BACK_FILE) {
         return Ok(());
     }
+    // The command may have seen the WAL directory under another path than the member does.
+    let written = files.read_recorded_path(MIGRATE_BACK_FILE);
+    let wal_dirs = written.iter().flat_map(|recorded| [recorded, &files.wal_dir]);
+    let mut wal_dirs = wal_dirs.filter(|directory| directory.is_dir());
+
     // The conversion is committed once etcd's database is in place, so kat's files can go.
     if files.has_etcd_database() {
         let entries = fs::read_dir(&files.member_dir).into_iter().flatten().flatten();
@@ -187,11 +189,13 @@ pub(super) fn recover_interrupted_revert(files: &MigrationPaths) -> Result<(), R
             LOCK,
         ];
         side_files.iter().try_for_each(|name| remove_if_exists(&files.member_path(name)))?;
-        files.remove_old_etcd_files()?;
+
+        // A directory without the new WAL may hold what another member's takeover has kept.
+        let wal_dir = wal_dirs.find(|directory| directory.join(FIRST_WAL_FILE).exists());
+        let wal_dir = wal_dir.cloned().unwrap_or_else(|| files.member_path(ETCD_WAL_DIR));
+        MigrationPaths { wal_dir, ..files.clone() }.remove_old_etcd_files()?;
     } else {
-        // The command may have seen the directory under another path than the member does.
-        let written = files.read_recorded_path(MIGRATE_BACK_FILE);
-        for wal_dir in written.iter().flat_map(|it| [it, &files.wal_dir]).filter(|it| it.is_dir()) {
+        for wal_dir in wal_dirs {
             remove_unfinished_wal(&files.member_dir, wal_dir)?;
         }
         pinned::remove_dir(files.member_path(ETCD_WAL_DIR)).ok();
@@ -205,11 +209,10 @@ pub(super) fn recover_interrupted_revert(files: &MigrationPaths) -> Result<(), R
 
 /// Removes the WAL that an interrupted `migrate back` has written into `wal_dir`, if any.
 fn remove_unfinished_wal(member_dir: &Path, wal_dir: &Path) -> Result<(), Report> {
-    // The path may be mistyped, or lead elsewhere on this machine. The command writes one file,
-    // whose name is that of every member's first file.
+    // The path may be mistyped, or lead elsewhere on this machine. Every member's first file has
+    // this name, and members of two clusters can even have the same IDs.
     let path = wal_dir.join(FIRST_WAL_FILE);
-    let found = wal_files(wal_dir).map_err(|why| disk("read", wal_dir, &why))?;
-    if found.iter().any(|file| *file != path) || has_foreign_wal(member_dir, wal_dir)? {
+    if path.exists() && !with_export(member_dir, |member| is_written_by(member, &path))? {
         return Ok(());
     }
 
@@ -217,22 +220,20 @@ fn remove_unfinished_wal(member_dir: &Path, wal_dir: &Path) -> Result<(), Report
     fsync_directory(wal_dir)
 }
 
-/// Returns whether a WAL file in `wal_dir` names another member, or is too damaged to tell.
-fn has_foreign_wal(member_dir: &Path, wal_dir: &Path) -> Result<bool, Report> {
-    let found = wal_files(wal_dir).map_err(|why| disk("read", wal_dir, &why))?;
-    let Some(path) = found.first() else { return Ok(false) };
-    let mut file = File::open(path).map_err(|why| disk("read", path, &why))?;
-    let owner = match wal_owner(&mut file) {
-        Ok(Some(owner)) => owner,
-        Ok(None) => return Ok(false),
-        Err(TakeoverError::Io(why)) => return Err(disk("read", path, &why)),
-        Err(_) => return Ok(true),
-    };
+/// Fails if the WAL directory holds the files of another member, also those kept by its takeover.
+fn refuse_foreign_wal(files: &MigrationPaths) -> Result<(), Report> {
+    let Some(owner) = find_owner(&files.wal_dir)? else { return Ok(()) };
+    let own = with_export(&files.member_dir, |member| Ok(member.identity()))?;
+    if owner == own { Ok(()) } else { Err(foreign_wal_error(&files.wal_dir)) }
+}
 
-    let data_dir = member_dir.parent().unwrap_or(member_dir);
-    with_engines(data_dir, |engines| {
-        let member = EtcdExport::new(engines).map_err(|why| cannot_revert_error(&why))?;
-        Ok(member.identity() != owner)
+/// Runs `work` on the export of a temporary copy of the member.
+fn with_export<T>(
+    member_dir: &Path,
+    work: impl FnOnce(&EtcdExport) -> Result<T, Report>,
+) -> Result<T, Report> {
+    with_engines(member_dir.parent().unwrap_or(member_dir), |engines| {
+        work(&EtcdExport::new(engines).map_err(|why| cannot_revert_error(&why))?)
     })
 }
 

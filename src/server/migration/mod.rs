@@ -38,6 +38,7 @@ mod releases;
 mod takeover;
 #[cfg(test)]
 mod tests;
+mod wal_owner;
 
 pub use back::{RevertedMember, back};
 pub use check::{TakeoverCheck, check};

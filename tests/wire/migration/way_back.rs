@@ -1,7 +1,7 @@
 //! The way back in unusual directories, near the quota, and by a snapshot after the finish.
 
-use std::fs::{self, File};
-use std::os::unix::fs::{FileExt as _, symlink};
+use std::fs;
+use std::os::unix::fs::symlink;
 use std::path::Path;
 use std::process::Command;
 
@@ -51,6 +51,7 @@ fn an_interrupted_way_back_removes_only_its_own_wal() {
         etcd.terminate();
         (etcd.setup().clone(), state)
     });
+    let twin = copy(&member, "twin");
     serve(&member, Program::Kat).terminate();
 
     // An interruption just before the commit leaves kat's files, the marker and the new WAL.
@@ -85,11 +86,16 @@ fn an_interrupted_way_back_removes_only_its_own_wal() {
     unchanged_by(&neighbour, || back_into(&member.path("log")).text());
     expected.assert_at(&serve(&member, Program::Etcd), "after the change of the path");
 
-    // A WAL that is damaged before its member's ID may be the neighbour's too.
-    let damaged = neighbour.path("log").join(FIRST_WAL);
-    File::options().write(true).open(damaged).unwrap().write_all_at(b"damage", 26).unwrap();
-    interrupt(&neighbour.path("log"));
-    unchanged_by(&neighbour, || back_into(&member.path("log")).text());
+    // The path leads to a member of another cluster with the same IDs, here an earlier copy.
+    interrupt(&twin.path(twin.value("wal-dir").unwrap()));
+    unchanged_by(&twin, || back_into(&member.path("log")).text());
+
+    // The neighbour runs kat too, and the command was interrupted after its commit, or not at all.
+    serve(&neighbour, Program::Kat).terminate();
+    fs::write(path(&member, "back"), "/not/on/this/machine").unwrap();
+    unchanged_by(&neighbour, || back_into(&neighbour.path("log")).text());
+    restore(&member, &before);
+    unchanged_by(&neighbour, || back_into(&neighbour.path("log")).refused("another member"));
 }
 
 #[test]
