@@ -77,7 +77,10 @@ pub fn disk(doing: &str, path: &Path, why: &io::Error) -> Report {
         _ => Kind::IO,
     };
     let fix = match kind {
-        Kind::NO_ACCESS => "give this user write permission there, or use another --data-dir",
+        Kind::NO_ACCESS => {
+            "give this user read and write permission there, or name another path (for the \
+             store, with --data-dir)"
+        }
         Kind::NO_SPACE => "free space on that file system; nothing was overwritten",
         _ => "check the file system, and start again",
     };
