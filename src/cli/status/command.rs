@@ -163,7 +163,7 @@ fn format_cluster_status(status: &Verdict, width: usize) -> String {
     for problem in &status.problems {
         push_escaped_line(
             &mut text,
-            &format!("!  {}. {}", problem.text, capitalize_first_letter(&problem.fix)),
+            &format!("!  {}. {}", problem.text, capitalize_first_letter(&problem.fix.to_string())),
         );
     }
     text

@@ -15,6 +15,7 @@ use crate::context::facts::Health;
 use crate::context::node::NodeContext;
 use crate::keys::CLUSTER_UID_KEY;
 use kat_server::errors::{Report, store};
+use kat_server::member::status::{DiagnosisKind, Part, Sentence};
 use kat_state::StateStore as _;
 
 const PROMOTION_RETRY_DELAY: Duration = Duration::from_millis(500);
@@ -25,9 +26,10 @@ pub(crate) async fn promote_this_node(local: &NodeContext) {
     let shown = Arc::clone(&obstacle);
     local.observer.add(move |notes| {
         if let Some(why) = &*shown.lock() {
-            let text = format!("{} has joined, and has no vote yet: {why}", notes.name());
+            let values = [Part::member(notes.name()), Part::words(why)];
+            let text = Sentence::new("{} has joined, and has no vote yet: {}", values);
             let fix = "wait; if it lasts, check that all voters run, and that it reaches them";
-            notes.problem(Health::Degraded, text, fix);
+            notes.problem(DiagnosisKind::Member, Health::Degraded, text, fix);
         }
     });
 

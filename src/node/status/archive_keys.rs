@@ -5,11 +5,11 @@
 
 use serde_json::Value;
 
-use crate::context::facts::{Health, Problem};
-use kat_server::member::status::Row;
+use crate::context::facts::Health;
+use kat_server::member::status::{Diagnosis, DiagnosisKind, Row};
 
 /// Reports the key with which each member encrypts, if another member lacks one of them.
-pub(super) fn key_mismatch_problem(rows: &[Row]) -> Option<Problem> {
+pub(super) fn key_mismatch_problem(rows: &[Row]) -> Option<Diagnosis> {
     let members =
         Vec::from_iter(rows.iter().filter_map(|row| Some((row.name(), fingerprints(row)?))));
     let is_shared = |key: &str| members.iter().all(|(_, keys)| keys.contains(&key));
@@ -20,7 +20,7 @@ pub(super) fn key_mismatch_problem(rows: &[Row]) -> Option<Problem> {
     let text = format!("the archive keys differ: {}", Vec::from_iter(used).join(", "));
     let fix = "put all of these keys into one file, the cluster's original key first, and copy it \
                to every member and to your safe copy";
-    Some(Problem::new(Health::Degraded, text, fix))
+    Some(Diagnosis::new(DiagnosisKind::Backup, Health::Degraded, text, fix))
 }
 
 /// Returns a text that names the members whose keys cannot be compared with those of the others.

@@ -2,8 +2,9 @@
 
 use jiff::Timestamp;
 
-use crate::context::facts::{AuthorityFacts, Health, Problem};
+use crate::context::facts::{AuthorityFacts, Health};
 use kat_proto::units::duration;
+use kat_server::member::status::{Diagnosis, DiagnosisKind, Part, Sentence};
 
 const SECONDS_PER_DAY: i64 = 24 * 3600;
 /// The CA's expiry is shown as a notice when fewer than this many seconds are left. The warning is
@@ -13,20 +14,23 @@ const CA_EXPIRY_NOTICE_SECONDS: i64 = 365 * SECONDS_PER_DAY;
 const CA_EXPIRY_DEGRADED_SECONDS: i64 = 90 * SECONDS_PER_DAY;
 
 /// Finds the problems of the CA. `nodes` has each node's name and its report about the CA.
-pub(super) fn ca_problems(nodes: &[(&str, &AuthorityFacts)], now: Timestamp) -> Vec<Problem> {
+pub(super) fn ca_problems(nodes: &[(&str, &AuthorityFacts)], now: Timestamp) -> Vec<Diagnosis> {
     let mut found = Vec::new();
-    let mut add = |health, text: String, fix: &str| found.push(Problem::new(health, text, fix));
+    let mut add = |health, text: Sentence, fix: &str| {
+        found.push(Diagnosis::new(DiagnosisKind::Certificate, health, text, fix));
+    };
     let rotate = "replace it, and give clients new files: kat-agent cert rotate-ca";
 
     // The nodes may have different certificates of the CA, so the earliest expiry counts.
     let first_end = nodes.iter().filter_map(|(_, facts)| facts.ends).min();
     if let Some(left) = first_end.map(|end| end.as_second() - now.as_second()) {
         let time = duration(left.unsigned_abs());
-        let expires = format!("the CA expires in {time}");
+        let expires = format!("the CA expires in {time}").into();
         match left {
             ..0 => {
                 let text = format!("the CA expired {time} ago, and no TLS connection works");
-                add(Health::Critical, text, "check the clock, and restart the node: it renews it");
+                let fix = "check the clock, and restart the node: it renews it";
+                add(Health::Critical, text.into(), fix);
             }
             0..CA_EXPIRY_DEGRADED_SECONDS => add(Health::Degraded, expires, rotate),
             CA_EXPIRY_DEGRADED_SECONDS..CA_EXPIRY_NOTICE_SECONDS => {
@@ -40,16 +44,17 @@ pub(super) fn ca_problems(nodes: &[(&str, &AuthorityFacts)], now: Timestamp) -> 
         let text = "the CA had expired or was not yet valid, and the nodes have renewed it: \
                     clients with the old ca.crt cannot connect";
         let fix = "give them the ca.crt of a node; to clear this notice: kat-agent cert rotate-ca";
-        add(Health::Ok, text.to_owned(), fix);
+        add(Health::Ok, text.into(), fix);
     }
     if nodes.iter().any(|(_, facts)| facts.is_rotating) {
         let text = "a rotation of the CA is not complete, and the old CA is still trusted";
-        add(Health::Ok, text.to_owned(), "see why: kat-agent cert rotate-ca --dry-run");
+        add(Health::Ok, text.into(), "see why: kat-agent cert rotate-ca --dry-run");
     }
 
     for (name, facts) in nodes {
         if let Some((what, fix)) = &facts.failure {
-            add(Health::Degraded, format!("certificates of {name}: {what}"), fix);
+            let values = [Part::member(name), Part::words(what)];
+            add(Health::Degraded, Sentence::new("certificates of {}: {}", values), fix);
         }
     }
     found

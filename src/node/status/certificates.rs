@@ -6,9 +6,9 @@ use std::net::IpAddr;
 use jiff::Timestamp;
 
 use super::setup::ClusterSetup;
-use crate::context::facts::{Health, Problem};
+use crate::context::facts::Health;
 use kat_proto::units::duration;
-use kat_server::member::status::{EXPIRES_SOON_SECONDS, Row};
+use kat_server::member::status::{Diagnosis, DiagnosisKind, EXPIRES_SOON_SECONDS, Row};
 
 /// A certificate's renewal counts as overdue when fewer than this many seconds of its validity are
 /// left.
@@ -30,7 +30,7 @@ pub(super) fn client_expiry_problems(
     rows: &[Row],
     now: Timestamp,
     setup: ClusterSetup,
-) -> Vec<Problem> {
+) -> Vec<Diagnosis> {
     // Several members report one certificate, so it is keyed by its expiry and its name.
     let mut found = BTreeMap::<_, (i64, BTreeSet<IpAddr>)>::new();
     for certificate in rows.iter().flat_map(|row| &row.extra.notes.certificates) {
@@ -58,7 +58,7 @@ pub(super) fn client_expiry_problems(
         );
         let is_overdue = left < overdue_threshold_seconds(ends - begins);
         let health = if is_overdue { Health::Degraded } else { Health::Ok };
-        problems.push(Problem::new(health, text, fix));
+        problems.push(Diagnosis::new(DiagnosisKind::Certificate, health, text, fix));
     }
 
     problems.sort_by_key(|problem| std::cmp::Reverse(problem.health));

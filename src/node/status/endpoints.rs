@@ -6,8 +6,8 @@ use serde::Deserialize;
 
 use super::verdict::Verdict;
 use crate::admin::{EndpointErrors, EndpointProbe, cause};
-use crate::context::facts::{Health, Problem, Role};
-use kat_server::member::status::{PingResponse, Row, reason};
+use crate::context::facts::{Health, Role};
+use kat_server::member::status::{Diagnosis, DiagnosisKind, PingResponse, Row, reason};
 
 /// Records in `verdict` which of the operator's endpoints serve its cluster, and adds problems for
 /// the other endpoints. `first` is the member through which the status was fetched.
@@ -57,11 +57,21 @@ pub(super) fn add_endpoint_problems(
         let text = format!("the endpoints are of different clusters: {name} has no peer at {urls}");
         let fix = "clients that use them all see different data: run this command for each \
                    endpoint alone, and give the clients those of one cluster";
-        verdict.add_problems(vec![Problem::new(Health::Critical, text, fix)]);
+        verdict.add_problems(vec![Diagnosis::new(
+            DiagnosisKind::Network,
+            Health::Critical,
+            text,
+            fix,
+        )]);
     }
     if !failed.is_empty() {
         let text = format!("no client is served at {}", failed.join(", "));
         let fix = "check the URL, the firewall, the certificate and the log of the member there";
-        verdict.add_problems(vec![Problem::new(Health::Degraded, text, fix)]);
+        verdict.add_problems(vec![Diagnosis::new(
+            DiagnosisKind::Network,
+            Health::Degraded,
+            text,
+            fix,
+        )]);
     }
 }

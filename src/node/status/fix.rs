@@ -34,36 +34,49 @@ pub fn direct(
         urls = Vec::from_iter(verdict.endpoints.iter().map(|(url, _)| &**url)).join(",");
     }
 
-    // This returns `None` for a fix that stays as it is.
-    let directed = |fix: &str| {
-        let (words, commands) = fix.split_at(fix.rfind(": etcdctl ")? + 2);
-        // Other text is a name, or the advice of an earlier release.
-        let marks = if commands.starts_with("etcdctl role ") { " -;/._" } else { " -;" };
-        if !commands.chars().all(|c| c.is_ascii_alphanumeric() || marks.contains(c)) {
+    // This returns `None` for commands that stay as they are.
+    let directed = |commands: &[String]| {
+        // Commands that already have their variables begin with the subshell.
+        if !commands.first()?.starts_with("etcdctl ") {
             return None;
         }
 
+        let has_all_members_flag = |command: &String| command.split(' ').any(is_all_members_flag);
         let mut variables = if urls.is_empty() {
-            of_node(commands.contains("--cluster"))?
+            of_node(commands.iter().any(has_all_members_flag))?
         } else {
             vec![("ETCDCTL_ENDPOINTS", urls.clone())]
         };
-
         variables.extend(credentials.iter().map(|(name, value)| (&**name, value.clone())));
-        if commands.contains("compact") || commands.contains("defrag") {
+        if commands.iter().any(|command| is_slow(command)) {
             variables.push(("ETCDCTL_COMMAND_TIMEOUT", "5m".to_owned()));
         }
 
-        let set =
-            variables.iter().map(|(name, value)| format!(" {name}={}", quoted(value.as_ref())));
-        // The URLs that the members advertise may be out of this machine's reach.
-        let commands = if names_all { &commands.replace(" --cluster", "") } else { commands };
-        Some(format!("{words}(export{}; {commands})", String::from_iter(set)))
+        let mut line = "(export".to_owned();
+        for (name, value) in variables {
+            line.extend([" ", name, "=", &quoted(value.as_ref())]);
+        }
+        for command in commands {
+            // The URLs that the members advertise may be out of this machine's reach.
+            let words = command.split(' ').filter(|word| !(names_all && is_all_members_flag(word)));
+            line.extend(["; ", &Vec::from_iter(words).join(" ")]);
+        }
+        Some(line + ")")
     };
 
     for problem in &mut verdict.problems {
-        if let Some(fix) = directed(&problem.fix) {
-            problem.fix = fix;
+        if let Some(line) = directed(&problem.fix.commands) {
+            problem.fix.commands = vec![line];
         }
     }
+}
+
+/// Returns whether a word of a command makes etcdctl contact every member at its advertised URL.
+fn is_all_members_flag(word: &str) -> bool {
+    word == "--cluster"
+}
+
+/// Returns whether an etcdctl command may take longer than etcdctl's default timeout of 5 s.
+fn is_slow(command: &str) -> bool {
+    matches!(command.split(' ').nth(1), Some("compact" | "defrag"))
 }

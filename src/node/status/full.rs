@@ -8,9 +8,11 @@ use serde_json::Value;
 
 use super::setup::ClusterSetup;
 use super::verdict::Verdict;
-use crate::context::facts::{Health, NodeFacts, Problem, Role};
+use crate::context::facts::{Health, NodeFacts, Role};
 use kat_proto::units::size;
-use kat_server::member::status::{FullStoreCause, Program, WARNING_PERCENT};
+use kat_server::member::status::{
+    Diagnosis, DiagnosisKind, Fix, FullStoreCause, Program, WARNING_PERCENT,
+};
 
 const NOSPACE_ALARM_TEXT: &str = "alarm NOSPACE, so only reads and deletions are served";
 /// The lag, in seconds, above which the archive counts as behind the store.
@@ -20,7 +22,7 @@ pub(super) const DISARM_COMMAND: &str = "etcdctl alarm disarm";
 
 /// Returns the problem for stores above the quota's warning threshold. `has_alarm` is whether there
 /// is a `NOSPACE` alarm that no full disk explains.
-pub(super) fn full_store_problem(status: &Verdict, has_alarm: bool) -> Option<Problem> {
+pub(super) fn full_store_problem(status: &Verdict, has_alarm: bool) -> Option<Diagnosis> {
     let is_full = |facts: &&NodeFacts| match quota_used_percent(facts) {
         Some(percent) => percent > WARNING_PERCENT,
         None => has_alarm,
@@ -35,7 +37,8 @@ pub(super) fn full_store_problem(status: &Verdict, has_alarm: bool) -> Option<Pr
             return None;
         }
         let text = format!("{NOSPACE_ALARM_TEXT}, though the members that answer have space");
-        return Some(Problem::new(Health::Critical, text, format!("clear it: {DISARM_COMMAND}")));
+        let fix = Fix::with_command("clear it", DISARM_COMMAND);
+        return Some(Diagnosis::new(DiagnosisKind::Alarm, Health::Critical, text, fix));
     };
 
     let names = Vec::from_iter(full.iter().map(|facts| &*facts.name)).join(", ");
@@ -48,9 +51,10 @@ pub(super) fn full_store_problem(status: &Verdict, has_alarm: bool) -> Option<Pr
     let fix = full_store_advice(status, worst, has_alarm);
     let text = format!("the store of {names} has {used}{share}{}", describe_store_contents(worst));
     if has_alarm {
-        Some(Problem::new(Health::Critical, format!("{NOSPACE_ALARM_TEXT}: {text}"), fix))
+        let text = format!("{NOSPACE_ALARM_TEXT}: {text}");
+        Some(Diagnosis::new(DiagnosisKind::Alarm, Health::Critical, text, fix))
     } else {
-        Some(Problem::new(Health::Degraded, text, fix))
+        Some(Diagnosis::new(DiagnosisKind::Quota, Health::Degraded, text, fix))
     }
 }
 
@@ -90,7 +94,7 @@ fn describe_store_contents(facts: &NodeFacts) -> String {
 }
 
 /// Returns the remedy for what fills the `worst` store, followed by the etcdctl commands for it.
-fn full_store_advice(status: &Verdict, worst: &NodeFacts, has_alarm: bool) -> String {
+fn full_store_advice(status: &Verdict, worst: &NodeFacts, has_alarm: bool) -> Fix {
     let largest = status.member_facts().map(|it| it.store_bytes.unsigned_abs()).max().unwrap_or(0);
     // The suggested quota is twice the largest store.
     let mib = (2 * largest).div_ceil(1 << 20);
@@ -140,13 +144,13 @@ fn full_store_advice(status: &Verdict, worst: &NodeFacts, has_alarm: bool) -> St
 
     let has_learner = status.nodes.iter().any(|row| row.is_up() && row.role == Role::Learner);
     let defragments = commands[1].is_some();
-    let words = if defragments && has_learner {
+    let advice = if defragments && has_learner {
         format!("a learner frees no space until you promote it. On the voters, {words}")
     } else {
         words
     };
-    let commands: Vec<_> = commands.into_iter().flatten().chain(disarm).collect();
-    if commands.is_empty() { words } else { format!("{words}: {}", commands.join("; ")) }
+    let commands = commands.into_iter().flatten().chain(disarm).map(str::to_owned).collect();
+    Fix { advice, commands }
 }
 
 /// Returns the warning that ends the advice to compact, about history that `undo` or a restore

@@ -1,61 +1,42 @@
 //! States a problem once if several members have it.
-//!
-//! Members of any release send their problems as sentences. Those with the same fix are one problem
-//! if they differ only in a member's name and in figures.
 
-use crate::context::facts::Problem;
-use kat_server::member::status::Row;
+use kat_server::member::status::Diagnosis;
 
-const TRAILING_PUNCTUATION: [char; 3] = [',', ':', ';'];
-
-/// Merges problems that differ only in a member's name and in figures, as in "each of a, b uses
-/// 90MiB/95MiB of memory".
-pub(super) fn merge_similar(problems: Vec<Problem>, rows: &[Row]) -> Vec<Problem> {
-    let mut groups: Vec<(Problem, Vec<String>)> = Vec::new();
-    'next: for problem in problems {
-        for (merged, texts) in &mut groups {
-            if (merged.health, &merged.fix) != (problem.health, &problem.fix) {
-                continue;
-            }
-            if texts.contains(&problem.text) {
-                continue 'next;
-            }
-
-            // The text joins the group on trial, and leaves it again if the merge fails.
-            texts.push(problem.text.clone());
-            if let Some(text) = merge_sentences(texts, rows) {
-                merged.text = text;
-                continue 'next;
-            }
-            texts.pop();
+/// Merges problems that differ only in their member and in figures, as in "each of a, b uses
+/// 90MiB/95MiB of memory". The results keep the order of their first members.
+pub(super) fn merge_similar(problems: &[Diagnosis]) -> Vec<Diagnosis> {
+    let mut groups: Vec<Vec<&Diagnosis>> = Vec::new();
+    for problem in problems {
+        if groups.iter().flatten().any(|listed| reads_the_same(listed, problem)) {
+            continue;
         }
-        groups.push((problem.clone(), vec![problem.text]));
+
+        let fits = |group: &&mut Vec<&Diagnosis>| group.iter().all(|it| is_similar(it, problem));
+        match groups.iter_mut().find(fits) {
+            Some(group) => group.push(problem),
+            None => groups.push(vec![problem]),
+        }
     }
-    groups.into_iter().map(|(merged, _)| merged).collect()
+    groups.iter().map(|group| merge_group(group[0], &group[1..])).collect()
 }
 
-/// Merges texts word by word; `None` unless they differ in exactly one member name, and otherwise
-/// only in figures.
-fn merge_sentences(texts: &[String], rows: &[Row]) -> Option<String> {
-    let texts: Vec<Vec<_>> = texts.iter().map(|text| text.split(' ').collect()).collect();
-    let mut merged = Vec::new();
-    let mut names = 0;
-    for at in 0..texts.iter().map(Vec::len).max()? {
-        let words =
-            texts.iter().map(|text| Some(text.get(at)?.trim_end_matches(TRAILING_PUNCTUATION)));
-        let words: Vec<_> = words.collect::<Option<_>>()?;
-        let word = if words.iter().all(|word| *word == words[0]) {
-            words[0].to_owned()
-        } else if words.iter().all(|word| rows.iter().any(|row| row.name() == *word)) {
-            names += 1;
-            format!("each of {}", words.join(", "))
-        } else if words.iter().all(|word| word.starts_with(|it: char| it.is_ascii_digit())) {
-            words.join("/")
-        } else {
-            return None;
-        };
-        // The first text supplies the punctuation that was trimmed.
-        merged.push(word + &texts[0][at][words[0].len()..]);
-    }
-    if names == 1 { Some(merged.join(" ")) } else { None }
+/// Returns whether two problems would be printed as the same line. Their kinds may differ, because
+/// a member of an earlier release sends none.
+fn reads_the_same(first: &Diagnosis, second: &Diagnosis) -> bool {
+    first.health == second.health
+        && first.fix == second.fix
+        && first.text.to_string() == second.text.to_string()
+}
+
+/// Returns whether two members have the same problem, with the same fix.
+fn is_similar(first: &Diagnosis, second: &Diagnosis) -> bool {
+    first.kind == second.kind
+        && first.health == second.health
+        && first.fix == second.fix
+        && first.text.is_same_for_other_member(&second.text)
+}
+
+fn merge_group(first: &Diagnosis, others: &[&Diagnosis]) -> Diagnosis {
+    let others = Vec::from_iter(others.iter().map(|other| &other.text));
+    Diagnosis { text: first.text.merged_with(&others).into(), ..first.clone() }
 }

@@ -9,11 +9,12 @@ use super::own;
 use super::problems;
 use super::setup::ClusterSetup;
 use super::verdict::Verdict;
-use crate::context::facts::{Health, Problem};
+use crate::context::facts::Health;
 use crate::context::node::NodeContext;
 use crate::data_dir::refusals::cluster_replaced_error;
 use kat_proto::endpoint::{Endpoint, Socket};
 use kat_server::errors::Report;
+use kat_server::member::status::{Diagnosis, DiagnosisKind};
 
 /// The interval between status checks while the cluster's health is OK.
 const HEALTHY_CHECK_INTERVAL: Duration = Duration::from_secs(15);
@@ -82,7 +83,8 @@ fn mark_cluster_replaced(status: &mut Verdict, report: Report) {
     status.tolerates = 0;
     status.summary = format!("REPLACED: {}", report.what);
     let fix = report.fix.replace('\n', "   ");
-    status.problems = vec![Problem::new(Health::Critical, report.what, fix)];
+    status.problems =
+        vec![Diagnosis::new(DiagnosisKind::Quorum, Health::Critical, report.what, fix)];
 }
 
 /// Updates the Prometheus gauges of the cluster's health, and the summary that systemd shows.

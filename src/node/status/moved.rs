@@ -6,13 +6,13 @@ use std::net::IpAddr;
 
 use super::tally::is_responding_voter;
 use super::verdict::Verdict;
-use crate::context::facts::{Health, NodeFacts, Problem};
+use crate::context::facts::{Health, NodeFacts};
 use kat_proto::endpoint::Endpoint;
-use kat_server::member::status::Row;
+use kat_server::member::status::{Diagnosis, DiagnosisKind, Part, Row, Sentence};
 
 /// Explains a missing quorum if this node's address has changed. The other nodes have then probably
 /// moved too, so the usual advice to start them or to recover would be wrong.
-pub(super) fn address_change_problems(status: &Verdict) -> Option<Vec<Problem>> {
+pub(super) fn address_change_problems(status: &Verdict) -> Option<Vec<Diagnosis>> {
     let answering = status.nodes.iter().filter(|node| is_responding_voter(node)).count();
     if status.has_quorum || answering > status.voters / 2 {
         return None;
@@ -36,32 +36,38 @@ pub(super) fn address_change_problems(status: &Verdict) -> Option<Vec<Problem>> 
     let fix = "if the others have moved too, name the new address of one of them: kat-agent \
                reconnect ADDRESS";
     let down = status.nodes.iter().filter(|node| !node.is_up());
-    let mut problems = vec![Problem::new(Health::Critical, text, fix)];
+    let mut problems = vec![Diagnosis::new(DiagnosisKind::Quorum, Health::Critical, text, fix)];
     problems.extend(down.map(unreachable_member_problem));
     Some(problems)
 }
 
-fn unreachable_member_problem(node: &Row) -> Problem {
+fn unreachable_member_problem(node: &Row) -> Diagnosis {
     let urls = node.peer_urls.join(", ");
     let reason = node.reason.as_deref().unwrap_or("unknown");
     let name = node.name();
     let health = node.health_without();
     let fix = "see there whether it runs, and at which address: kat-agent status";
-    Problem::new(health, format!("{name} does not answer at {urls}: {reason}"), fix)
+    Diagnosis::new(
+        DiagnosisKind::Member,
+        health,
+        format!("{name} does not answer at {urls}: {reason}"),
+        fix,
+    )
 }
 
 /// Finds a node that listens on, or advertises, an address that its machine does not have.
-pub(super) fn wrong_address_problem(facts: &NodeFacts, has_quorum: bool) -> Option<Problem> {
+pub(super) fn wrong_address_problem(facts: &NodeFacts, has_quorum: bool) -> Option<Diagnosis> {
     let name = &facts.name;
     if let Some(ip) = facts.lost_address {
-        let text = format!("{name} listens on {ip}, which its machine does not have");
+        let values = [Part::member(name), Part::figure(ip)];
+        let text = Sentence::new("{} listens on {}, which its machine does not have", values);
         let fix = "bring its network up; if advertiseAddress or etcdPeerURLs names an old address, \
                    change it there and restart the node";
-        return Some(Problem::new(Health::Degraded, text, fix));
+        return Some(Diagnosis::new(DiagnosisKind::Network, Health::Degraded, text, fix));
     }
+
     // A different address is correct behind a port-forwarding router, so report it only on a
     // failure.
-
     if has_quorum && !facts.is_unreached {
         return None;
     }
@@ -82,5 +88,5 @@ pub(super) fn wrong_address_problem(facts: &NodeFacts, has_quorum: bool) -> Opti
         "unless {host} leads to that machine, set advertiseAddress to auto or to {listening} \
          there, and restart the node"
     );
-    Some(Problem::new(Health::Degraded, text, fix))
+    Some(Diagnosis::new(DiagnosisKind::Network, Health::Degraded, text, fix))
 }

@@ -18,7 +18,7 @@ use kat_core::tasks::spawn_blocking;
 use kat_proto::etcdserverpb::{RangeRequest, range_request};
 use kat_server::config::Address;
 use kat_server::errors::Report;
-use kat_server::member::status::Notes;
+use kat_server::member::status::{DiagnosisKind, Notes, Part, Sentence};
 use kat_server::process::{SERVICE_UNIT, is_of_service, is_unit_enabled, may_block};
 use kat_state::LEADER_ELECTION;
 use kat_wire::api::ClientCertificate;
@@ -44,27 +44,28 @@ pub(crate) fn register_node_facts(local: &NodeContext) {
 
         if let Some(Report { what, why, fix, .. }) = memory.findings().backup_failure {
             let why = why.map(|why| format!(": {why}")).unwrap_or_default();
-            let text = format!("the last backup of {} has failed: {what}{why}", notes.name());
-            notes.problem(Health::Degraded, text, fix.replace('\n', "   "));
+            let values = [Part::member(notes.name()), Part::words(what + &why)];
+            let text = Sentence::new("the last backup of {} has failed: {}", values);
+            notes.problem(DiagnosisKind::Backup, Health::Degraded, text, fix.replace('\n', "   "));
         }
 
         if memory.findings().is_service_disabled {
-            let text = format!(
+            let text = Sentence::of_member(
                 "the service of {} is not enabled: it will not start after a reboot",
-                notes.name()
+                &notes.name(),
             );
-            notes.problem(Health::Ok, text, "run there: systemctl enable kat-agent");
+            let fix = "run there: systemctl enable kat-agent";
+            notes.problem(DiagnosisKind::Config, Health::Ok, text, fix);
         }
 
         if let Some(directory) = memory.findings().backups_elsewhere {
-            let name = notes.name();
-            let own = directory.display();
-            let taken = paths.backup_path.display();
-            let text = format!(
-                "{name} saves its backups to {own}, because {taken} has those of another data \
-                 directory"
+            let own = Part::words(directory.display());
+            let taken = Part::words(paths.backup_path.display());
+            let text = Sentence::new(
+                "{} saves its backups to {}, because {} has those of another data directory",
+                [Part::member(notes.name()), own, taken],
             );
-            notes.problem(Health::Degraded, text, CLAIM_BACKUP_PATH_HINT);
+            notes.problem(DiagnosisKind::Backup, Health::Degraded, text, CLAIM_BACKUP_PATH_HINT);
         }
     });
 }
@@ -77,10 +78,11 @@ fn add_foreign_address_notice(local: &NodeContext, notes: &mut Notes) {
     let is_unreached =
         local.replica.reader().members().len() == 1 || local.replica.status().leader.is_none();
     if host.parse().is_ok_and(|given: IpAddr| given != *ip) && is_unreached {
-        let text = format!("{} advertises {host}, but listens on {ip}", notes.name());
+        let values = [Part::member(notes.name()), Part::figure(host), Part::figure(ip)];
+        let text = Sentence::new("{} advertises {}, but listens on {}", values);
         let fix = "unless a router forwards that address, set advertiseAddress to the right one or \
                    to auto, and restart";
-        notes.problem(Health::Ok, text, fix);
+        notes.problem(DiagnosisKind::Network, Health::Ok, text, fix);
     }
 }
 

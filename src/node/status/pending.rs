@@ -13,7 +13,7 @@ use crate::context::node::NodeContext;
 use kat_core::tasks::spawn_blocking;
 use kat_server::config::{ChangeTiming, differences};
 use kat_server::errors::quoted;
-use kat_server::member::status::Notes;
+use kat_server::member::status::{DiagnosisKind, Notes, Part, Sentence};
 
 /// How long a status waits for the configuration file, before it shows the previous result.
 const FILE_READ_TIMEOUT: Duration = Duration::from_millis(500);
@@ -51,17 +51,20 @@ fn add_problems(pending: PendingConfig, notes: &mut Notes) {
     let PendingConfig { path, error, unapplied, at_restart } = pending;
     let name = notes.name();
     if let Some(error) = error {
-        let text = format!("{name} could not start again, because {}", error.what);
-        notes.problem(Health::Degraded, text, error.fix);
+        let values = [Part::member(&name), Part::words(error.what)];
+        let text = Sentence::new("{} could not start again, because {}", values);
+        notes.problem(DiagnosisKind::Config, Health::Degraded, text, error.fix);
     }
     if !unapplied.is_empty() {
-        let fields = unapplied.join(", ");
-        let text = format!("the file of {name} has changes that are not applied: {fields}");
+        let values = [Part::member(&name), Part::words(unapplied.join(", "))];
+        let text = Sentence::new("the file of {} has changes that are not applied: {}", values);
         let fix = format!("run there: kat-agent config apply {}", quoted(&path));
-        notes.problem(Health::Ok, text, fix);
+        notes.problem(DiagnosisKind::Config, Health::Ok, text, fix);
     }
     if !at_restart.is_empty() {
-        let text = format!("{name} needs a restart for {}", at_restart.join(", "));
-        notes.problem(Health::Ok, text, "restart one node at a time: systemctl restart kat-agent");
+        let values = [Part::member(&name), Part::words(at_restart.join(", "))];
+        let text = Sentence::new("{} needs a restart for {}", values);
+        let fix = "restart one node at a time: systemctl restart kat-agent";
+        notes.problem(DiagnosisKind::Config, Health::Ok, text, fix);
     }
 }

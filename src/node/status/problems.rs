@@ -9,10 +9,10 @@ use super::certificates::overdue_threshold_seconds;
 use super::setup::ClusterSetup;
 use super::verdict::Verdict;
 use super::{archive_keys, authority, certificates, full, merge, moved, quotas, room, voters};
-use crate::context::facts::{Alarm, Health, NodeFacts, Problem, Role};
+use crate::context::facts::{Alarm, Health, NodeFacts, Role};
 use crate::space::FULL_DISK_HINT;
 use kat_proto::units::{duration, size};
-use kat_server::member::status::{Row, Survey};
+use kat_server::member::status::{Diagnosis, DiagnosisKind, Fix, Part, Row, Sentence, Survey};
 
 /// The maximum clock skew between members, in milliseconds, that is not reported. Certificates,
 /// tokens and logs need clocks that agree; raft does not.
@@ -31,12 +31,12 @@ const LEARNER_LAG_ENTRIES_MAX: u64 = 100;
 /// `cluster` and `uid` are the cluster's name and UID.
 pub fn judge(survey: Survey, setup: ClusterSetup, cluster: String, uid: String) -> Verdict {
     let mut verdict = Verdict::from_survey(survey, setup, cluster, uid);
-    verdict.add_problems(merge::merge_similar(find_all_problems(&verdict), &verdict.nodes));
+    verdict.add_problems(merge::merge_similar(&find_all_problems(&verdict)));
     verdict
 }
 
 /// Collects the problems of the quorum, of the cluster and of each member, unsorted and unmerged.
-fn find_all_problems(status: &Verdict) -> Vec<Problem> {
+fn find_all_problems(status: &Verdict) -> Vec<Diagnosis> {
     let rows = &status.nodes;
     let setup = status.setup;
     // If a changed address explains the missing quorum, the usual advice for voters is wrong.
@@ -44,7 +44,9 @@ fn find_all_problems(status: &Verdict) -> Vec<Problem> {
         .unwrap_or_else(|| voters::find_voter_problems(status, setup));
     found.extend(alarm_problems(status, setup));
     found.extend(rows.iter().filter_map(voters::unchecked_member_problem));
-    found.extend(rows.iter().flat_map(|row| row.extra.notes.problems.clone()));
+    for row in rows {
+        found.extend(row.extra.notes.problems.iter().map(|it| it.reported_by(row.name())));
+    }
 
     found.extend(certificates::client_expiry_problems(rows, status.now, setup));
     found.extend(quotas::quota_mismatch_problem(rows));
@@ -69,7 +71,7 @@ fn find_all_problems(status: &Verdict) -> Vec<Problem> {
 }
 
 /// Returns a problem for each alarm, and one for all stores that are at or near their quota.
-fn alarm_problems(status: &Verdict, setup: ClusterSetup) -> Vec<Problem> {
+fn alarm_problems(status: &Verdict, setup: ClusterSetup) -> Vec<Diagnosis> {
     // Alarms are replicated, so the member that has applied most has the current list.
     let newest = status.member_facts().max_by_key(|facts| facts.applied_index);
     let mut found = Vec::new();
@@ -78,24 +80,27 @@ fn alarm_problems(status: &Verdict, setup: ClusterSetup) -> Vec<Problem> {
     let is_corrupt = alarms.clone().any(|alarm| alarm.kind == "CORRUPT");
 
     // `etcdctl alarm disarm` clears every alarm, and would hide a `CORRUPT` one.
-    let safe = |fix: &str| {
-        let would_clear_corrupt = is_corrupt && fix.ends_with(full::DISARM_COMMAND);
-        let fix = if would_clear_corrupt { RESOLVE_CORRUPT_FIRST_HINT } else { fix };
-        fix.to_owned()
+    let safe = |fix: Fix| {
+        let disarms = fix.commands.iter().any(|command| command == full::DISARM_COMMAND);
+        if is_corrupt && disarms { RESOLVE_CORRUPT_FIRST_HINT.into() } else { fix }
     };
 
     for alarm in alarms {
         let node = status.nodes.iter().find(|node| node.member == alarm.member);
         let name = node.map_or(&*alarm.member, Row::name);
-        let (text, fix) = match alarm.kind.as_str() {
+        let (template, fix) = match alarm.kind.as_str() {
             "NOSPACE"
                 if node.and_then(|node| free_bytes_if_low(node.facts.as_ref()?)).is_some() =>
             {
-                let then =
-                    safe(setup.choose_advice("writes then resume", "then: etcdctl alarm disarm"));
-                let effect = "only reads and deletions are served";
-                let text = format!("the disk of {name} is nearly full, and {effect}");
-                (text, format!("{FULL_DISK_HINT}; {then}"))
+                // A node clears its alarm by itself.
+                let mut fix = match setup {
+                    ClusterSetup::Nodes => "writes then resume".into(),
+                    _ => safe(Fix::with_command("then", full::DISARM_COMMAND)),
+                };
+                fix.advice = format!("{FULL_DISK_HINT}; {}", fix.advice);
+                let template = "alarm {}: the disk of {} is nearly full, and only reads and \
+                                deletions are served";
+                (template, fix)
             }
             // No full disk explains this alarm, so `full_store_problem` reports it below.
             "NOSPACE" => {
@@ -103,18 +108,20 @@ fn alarm_problems(status: &Verdict, setup: ClusterSetup) -> Vec<Problem> {
                 continue;
             }
             "CORRUPT" => (
-                format!("the store of {name} differs from the others"),
-                "compare them: etcdctl endpoint hashkv --cluster -w table".to_owned(),
+                "alarm {}: the store of {} differs from the others",
+                Fix::with_command("compare them", "etcdctl endpoint hashkv --cluster -w table"),
             ),
-            _ => {
-                (format!("{name} has raised it"), safe("read its log, then: etcdctl alarm disarm"))
-            }
+            _ => (
+                "alarm {}: {} has raised it",
+                safe(Fix::with_command("read its log, then", full::DISARM_COMMAND)),
+            ),
         };
-        found.push(Problem::new(Health::Critical, format!("alarm {}: {text}", alarm.kind), fix));
+        let text = Sentence::new(template, [Part::words(&alarm.kind), Part::member(name)]);
+        found.push(Diagnosis::new(DiagnosisKind::Alarm, Health::Critical, text, fix));
     }
 
     if let Some(problem) = full::full_store_problem(status, is_at_quota) {
-        found.push(Problem { fix: safe(&problem.fix), ..problem });
+        found.push(Diagnosis { fix: safe(problem.fix), ..problem });
     }
     found
 }
@@ -126,19 +133,18 @@ fn free_bytes_if_low(facts: &NodeFacts) -> Option<u64> {
 
 /// Reports a member's nearly full disk, unless the member has raised `NOSPACE`, which reports it
 /// already. Without the alarm, the other members have enough space for the cluster.
-fn full_disk_problem(facts: &NodeFacts) -> Option<Problem> {
+fn full_disk_problem(facts: &NodeFacts) -> Option<Diagnosis> {
     let is_own = |alarm: &Alarm| alarm.kind == "NOSPACE" && alarm.member == facts.member;
     let free = free_bytes_if_low(facts)?;
     if facts.alarms.iter().any(is_own) {
         return None;
     }
 
-    let text = format!(
+    let text = Sentence::new(
         "the disk of {} is nearly full: {} are free, and the node exits when it is full",
-        facts.name,
-        size(free)
+        [Part::member(&facts.name), Part::figure(size(free))],
     );
-    Some(Problem::new(Health::Degraded, text, FULL_DISK_HINT))
+    Some(Diagnosis::new(DiagnosisKind::Disk, Health::Degraded, text, FULL_DISK_HINT))
 }
 
 /// Reports a member's certificate that has expired, or whose renewal is overdue.
@@ -146,25 +152,25 @@ fn certificate_expiry_problem(
     facts: &NodeFacts,
     now: Timestamp,
     setup: ClusterSetup,
-) -> Option<Problem> {
+) -> Option<Diagnosis> {
     let left = facts.certificate_ends?.as_second() - now.as_second();
     let time = duration(left.unsigned_abs());
     let late = overdue_threshold_seconds(i64::from(facts.certificate_days) * 24 * 3600);
-    let (health, text) = match left {
-        ..0 => (Health::Critical, format!("the certificate of {} expired {time} ago", facts.name)),
-        _ if left < late => {
-            (Health::Degraded, format!("the certificate of {} expires in {time}", facts.name))
-        }
+    let (health, template) = match left {
+        ..0 => (Health::Critical, "the certificate of {} expired {} ago"),
+        _ if left < late => (Health::Degraded, "the certificate of {} expires in {}"),
         _ => return None,
     };
+
+    let text = Sentence::new(template, [Part::member(&facts.name), Part::figure(time)]);
     let fix = setup.choose_advice(
         "read there why it is not renewed: journalctl -g 'not renewed' -u kat-agent",
         "replace its certificate files; it reads them again without a restart",
     );
-    Some(Problem::new(health, text, fix))
+    Some(Diagnosis::new(DiagnosisKind::Certificate, health, text, fix))
 }
 
-fn slow_disk_problem(facts: &NodeFacts, setup: ClusterSetup) -> Option<Problem> {
+fn slow_disk_problem(facts: &NodeFacts, setup: ClusterSetup) -> Option<Diagnosis> {
     let millis = facts.sync_p99_millis?;
     let heartbeat = facts.heartbeat_millis;
     let is_slow = heartbeat > 0 && millis > f64::from(heartbeat);
@@ -172,54 +178,57 @@ fn slow_disk_problem(facts: &NodeFacts, setup: ClusterSetup) -> Option<Problem> 
         return None;
     }
 
-    let text = format!(
-        "the disk of {} is slow: syncs take up to {millis:.0} ms, and raft sends heartbeats \
-         every {heartbeat} ms",
-        facts.name
+    let text = Sentence::new(
+        "the disk of {} is slow: syncs take up to {} ms, and raft sends heartbeats every {} ms",
+        [Part::member(&facts.name), Part::figure(format!("{millis:.0}")), Part::figure(heartbeat)],
     );
     let fix = setup.choose_advice(
         "use a faster disk, or a slower storeProfile: kat-agent config schema",
         "use a faster disk, or a longer --heartbeat-interval and --election-timeout",
     );
-    Some(Problem::new(Health::Ok, text, fix))
+    Some(Diagnosis::new(DiagnosisKind::Disk, Health::Ok, text, fix))
 }
 
-fn clock_skew_problem(node: &Row, seen_by: &str) -> Option<Problem> {
+fn clock_skew_problem(node: &Row, seen_by: &str) -> Option<Diagnosis> {
     let ahead = node.clock_ahead_millis?;
     if ahead.unsigned_abs() <= CLOCK_SKEW_MILLIS_MAX {
         return None;
     }
-    let time = duration(ahead.unsigned_abs().div_ceil(1000));
+
+    let time = Part::figure(duration(ahead.unsigned_abs().div_ceil(1000)));
     let way = if ahead > 0 { "ahead of" } else { "behind" };
-    let text = format!("the clock of {} is {time} {way} that of {seen_by}", node.name);
-    Some(Problem::new(Health::Ok, text, "set the wrong one: timedatectl set-ntp true"))
+    let values = [Part::member(&node.name), time, Part::words(way), Part::words(seen_by)];
+    let text = Sentence::new("the clock of {} is {} {} that of {}", values);
+    let fix = "set the wrong one: timedatectl set-ntp true";
+    Some(Diagnosis::new(DiagnosisKind::Clock, Health::Ok, text, fix))
 }
 
-fn lagging_learner_problem(node: &Row) -> Option<Problem> {
+fn lagging_learner_problem(node: &Row) -> Option<Diagnosis> {
     let lag = node.lag?;
     if node.role != Role::Learner || lag <= LEARNER_LAG_ENTRIES_MAX {
         return None;
     }
     let text = format!("the learner {} is {lag} entries behind, and has no vote", node.name);
-    let fix = format!("wait, or remove it: etcdctl member remove {}", node.member);
-    Some(Problem::new(Health::Ok, text, fix))
+    let fix =
+        Fix::with_command("wait, or remove it", format!("etcdctl member remove {}", node.member));
+    Some(Diagnosis::new(DiagnosisKind::Member, Health::Ok, text, fix))
 }
 
 /// Reports a learner that will not be promoted: its `join` was interrupted, and `run` does not
 /// resume a join.
-fn unfinished_join_problem(node: &Row) -> Option<Problem> {
+fn unfinished_join_problem(node: &Row) -> Option<Diagnosis> {
     if !node.facts.as_ref()?.has_unfinished_join {
         return None;
     }
-    let text = format!("{} has not finished joining, and has no vote", node.name);
+    let text = Sentence::of_member("{} has not finished joining, and has no vote", &node.name);
     let fix = "stop it there, and run its join again, which resumes where it was interrupted: \
                kat-agent join URL --token TOKEN";
-    Some(Problem::new(Health::Degraded, text, fix))
+    Some(Diagnosis::new(DiagnosisKind::Member, Health::Degraded, text, fix))
 }
 
 /// Reports a node whose backup is overdue. The age is measured by that node's own clock, at its
 /// last response.
-fn overdue_backup_problem(node: &Row) -> Option<Problem> {
+fn overdue_backup_problem(node: &Row) -> Option<Diagnosis> {
     let facts = node.facts.as_ref().filter(|facts| facts.up_seconds > STARTUP_GRACE_SECONDS)?;
     let interval = 60 * u64::from(facts.backup_interval_minutes.filter(|minutes| *minutes > 0)?);
     // A store that has not changed since its last backup needs no newer one.
@@ -233,10 +242,10 @@ fn overdue_backup_problem(node: &Row) -> Option<Problem> {
         return None;
     }
 
-    let name = &node.name;
-    let age = duration(age);
-    let interval = duration(interval);
-    let text = format!("{name} has made no backup for {age}, and one is due every {interval}");
+    let text = Sentence::new(
+        "{} has made no backup for {}, and one is due every {}",
+        [Part::member(&node.name), Part::figure(duration(age)), Part::figure(duration(interval))],
+    );
     let fix = "read there why: journalctl -g 'No backup' -u kat-agent";
-    Some(Problem::new(Health::Degraded, text, fix))
+    Some(Diagnosis::new(DiagnosisKind::Backup, Health::Degraded, text, fix))
 }

@@ -4,13 +4,13 @@
 
 use std::collections::BTreeMap;
 
-use crate::context::facts::{Health, Problem};
+use crate::context::facts::Health;
 use kat_proto::units::size;
-use kat_server::member::status::Row;
+use kat_server::member::status::{Diagnosis, DiagnosisKind, Row};
 
 /// Reports each member's prefix quotas, unless all members have the same. This is only a notice,
 /// because the health must not depend on whether the reader may see prefixes.
-pub(super) fn quota_mismatch_problem(rows: &[Row]) -> Option<Problem> {
+pub(super) fn quota_mismatch_problem(rows: &[Row]) -> Option<Diagnosis> {
     let up = rows.iter().filter(|row| row.is_up());
     let mut settings = BTreeMap::<_, Vec<_>>::new();
     for row in up.filter(|row| row.extra.program.is_some()) {
@@ -25,12 +25,12 @@ pub(super) fn quota_mismatch_problem(rows: &[Row]) -> Option<Problem> {
     let text = format!("the quotas of prefixes differ: {}", parts.join("; "));
     let fix = "give all members the same: each checks only the writes that it receives, and \
                etcd and kat 0.2 check none";
-    Some(Problem::new(Health::Ok, text, fix))
+    Some(Diagnosis::new(DiagnosisKind::Quota, Health::Ok, text, fix))
 }
 
 /// Reports the members with the lowest and the highest memory limit, if those differ. This is only
 /// a notice, because a rolling change of the limit waits for an OK after each member.
-pub(super) fn memory_mismatch_problem(rows: &[Row]) -> Option<Problem> {
+pub(super) fn memory_mismatch_problem(rows: &[Row]) -> Option<Diagnosis> {
     let limits = rows.iter().filter_map(|row| Some((memory_limit(row)?, row.name())));
     let (lowest, smallest_member) = limits.clone().min()?;
     let (highest, largest_member) = limits.max()?;
@@ -43,7 +43,12 @@ pub(super) fn memory_mismatch_problem(rows: &[Row]) -> Option<Problem> {
          {} of {smallest_member}",
         size(lowest)
     );
-    Some(Problem::new(Health::Ok, text, "give all members the same limit, and restart them"))
+    Some(Diagnosis::new(
+        DiagnosisKind::Memory,
+        Health::Ok,
+        text,
+        "give all members the same limit, and restart them",
+    ))
 }
 
 /// Returns a member's memory limit, or `u64::MAX` if it has none. `None` if the limit is unknown.

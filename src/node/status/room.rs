@@ -3,12 +3,13 @@
 
 use super::setup::ClusterSetup;
 use super::verdict::Verdict;
-use crate::context::facts::{Health, NodeFacts, Problem};
+use crate::context::facts::{Health, NodeFacts};
 use kat_proto::units::size;
+use kat_server::member::status::{Diagnosis, DiagnosisKind, Part, Sentence};
 
 /// Reports the members that lack the space for a snapshot, or will when the store has grown by
 /// half.
-pub(super) fn snapshot_space_problems(status: &Verdict, setup: ClusterSetup) -> Vec<Problem> {
+pub(super) fn snapshot_space_problems(status: &Verdict, setup: ClusterSetup) -> Vec<Diagnosis> {
     if status.nodes.len() < 2 {
         return Vec::new();
     }
@@ -18,7 +19,7 @@ pub(super) fn snapshot_space_problems(status: &Verdict, setup: ClusterSetup) -> 
 }
 
 /// Reports a member whose disk has room for less than one and a half snapshots of `store` bytes.
-fn snapshot_space_problem(facts: &NodeFacts, store: u64, setup: ClusterSetup) -> Option<Problem> {
+fn snapshot_space_problem(facts: &NodeFacts, store: u64, setup: ClusterSetup) -> Option<Diagnosis> {
     let room = facts.snapshot_room_bytes.filter(|room| *room < store.saturating_add(store / 2))?;
     if facts.disk.is_some_and(|disk| disk.is_short) {
         // A nearly full disk is reported separately, with the same remedy.
@@ -26,17 +27,20 @@ fn snapshot_space_problem(facts: &NodeFacts, store: u64, setup: ClusterSetup) ->
     }
 
     let when = if room < store { "cannot" } else { "soon cannot" };
-    let text = format!(
-        "{} {when} catch up after an outage without deleting its store: its disk has room for a \
+    let text = Sentence::new(
+        "{} {} catch up after an outage without deleting its store: its disk has room for a \
          snapshot of {}, and the store has {}",
-        facts.name,
-        size(room),
-        size(store)
+        [
+            Part::member(&facts.name),
+            Part::words(when),
+            Part::figure(size(room)),
+            Part::figure(size(store)),
+        ],
     );
     let fix = setup.choose_advice(
         "free space on that disk or enlarge it, set backupPath to another disk, or make the store \
          smaller",
         "free space on that disk or enlarge it, or make the store smaller",
     );
-    Some(Problem { health: Health::Degraded, text, fix: fix.to_owned() })
+    Some(Diagnosis::new(DiagnosisKind::Disk, Health::Degraded, text, fix))
 }

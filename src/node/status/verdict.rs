@@ -11,8 +11,8 @@ use serde::{Deserialize, Serialize};
 use super::migration::{self, MigrationPhase};
 use super::setup::ClusterSetup;
 use super::{lines, tally};
-use crate::context::facts::{Health, KatLeader, NodeFacts, Problem, Role};
-use kat_server::member::status::{Line, Row, Survey};
+use crate::context::facts::{Health, KatLeader, NodeFacts, Role};
+use kat_server::member::status::{Diagnosis, Line, Row, Survey};
 
 /// The status of a cluster: its health, members and problems. Its JSON extends that of the released
 /// `ClusterStatus`, which is all that a node of 0.2.0 sends.
@@ -35,7 +35,7 @@ pub struct Verdict {
     pub kat_leader: Option<KatLeader>,
     #[serde(with = "super::json")]
     pub nodes: Vec<Row>,
-    pub problems: Vec<Problem>,
+    pub problems: Vec<Diagnosis>,
     #[serde(default)]
     pub setup: ClusterSetup,
     /// The phase of a migration from etcd, if there is one.
@@ -114,7 +114,7 @@ impl Verdict {
     }
 
     /// Adds problems, and updates the health and the summary.
-    pub(super) fn add_problems(&mut self, problems: Vec<Problem>) {
+    pub(super) fn add_problems(&mut self, problems: Vec<Diagnosis>) {
         self.problems.extend(problems);
         self.problems.sort_by_key(|problem| Reverse(problem.health));
         let worst = self.problems.first().filter(|worst| worst.health > Health::Ok);
@@ -136,7 +136,7 @@ impl Verdict {
         if let Some(worst) = worst
             && (word == "CRITICAL" || all.clone().all(Row::is_up))
         {
-            self.summary.extend(["; ", &worst.text]);
+            self.summary.extend(["; ", &worst.text.to_string()]);
         }
         let is_minority = all.filter_map(Row::fresh).count() <= voters / 2;
         if self.setup == ClusterSetup::EtcdApi && has_quorum && is_minority {

@@ -7,9 +7,11 @@
 use super::setup::ClusterSetup;
 use super::tally::{all_reads_failed, is_responding_voter, link_failure_reason, stall_reason};
 use super::verdict::Verdict;
-use crate::context::facts::{Fault, Health, Problem, Role};
+use crate::context::facts::{Fault, Health, Role};
 use kat_proto::units::{duration, size};
-use kat_server::member::status::{ELECTION_MAX, Program, Row};
+use kat_server::member::status::{
+    Diagnosis, DiagnosisKind, ELECTION_MAX, Fix, Part, Program, Row, Sentence,
+};
 use kat_server::process::START;
 
 /// The key in a member's details with the reason why it was not checked.
@@ -25,15 +27,18 @@ const ADD_ENDPOINT_HINT: &str = "add a client URL of it that this machine reache
 /// because a restore may have replaced that cluster.
 const RESTORED_CLUSTER_WARNING: &str =
     "if the cluster was restored or forced on another member, leave the old members stopped";
-const COMPARE_MEMBERS_HINT: &str = "wait for the election. If none succeeds, compare the members: \
-                       etcdctl endpoint status --cluster -w table";
+
+fn compare_members_hint() -> Fix {
+    let advice = "wait for the election. If none succeeds, compare the members";
+    Fix::with_command(advice, "etcdctl endpoint status --cluster -w table")
+}
 
 fn read_log_hint(setup: ClusterSetup) -> &'static str {
     setup.choose_advice("read its log: journalctl -u kat-agent", "read its log")
 }
 
 /// Finds the problems of the quorum, and those of each member.
-pub(crate) fn find_voter_problems(status: &Verdict, setup: ClusterSetup) -> Vec<Problem> {
+pub(crate) fn find_voter_problems(status: &Verdict, setup: ClusterSetup) -> Vec<Diagnosis> {
     let mut found: Vec<_> = quorum_problem(status, setup).into_iter().collect();
     found.extend(status.nodes.iter().filter_map(|node| down_member_problem(node, status, setup)));
     found.extend(status.nodes.iter().filter_map(|node| broken_links_problem(node, status)));
@@ -51,7 +56,7 @@ fn count_responding_voters(status: &Verdict) -> usize {
 }
 
 /// Returns the most serious problem of the quorum or of the raft leader, if there is one.
-fn quorum_problem(status: &Verdict, setup: ClusterSetup) -> Option<Problem> {
+fn quorum_problem(status: &Verdict, setup: ClusterSetup) -> Option<Diagnosis> {
     let Verdict { voters, voters_up, seen_by, has_quorum, .. } = status;
     let needed = voters / 2 + 1;
     if !has_quorum && count_responding_voters(status) < needed {
@@ -66,7 +71,7 @@ fn quorum_problem(status: &Verdict, setup: ClusterSetup) -> Option<Problem> {
              the member with the newest data. Stock etcd, or a pod of the chart, then needs \
              --force-new-cluster; elsewhere, look at: kat-agent recover --dry-run",
         );
-        return Some(Problem::new(Health::Critical, text, fix));
+        return Some(Diagnosis::new(DiagnosisKind::Quorum, Health::Critical, text, fix));
     }
 
     // Enough voters respond, but `voters_up` counts only those that also replicate.
@@ -75,12 +80,18 @@ fn quorum_problem(status: &Verdict, setup: ClusterSetup) -> Option<Problem> {
             "no quorum: {needed} of {voters} voters are needed to write, and too few of those that \
              run replicate"
         );
-        return Some(Problem::new(Health::Critical, text, "repair them, as described for each"));
+        let fix = "repair them, as described for each";
+        return Some(Diagnosis::new(DiagnosisKind::Quorum, Health::Critical, text, fix));
     }
 
     if !has_quorum {
         let text = "the voters do not agree on a raft leader, and no writes are served";
-        return Some(Problem::new(Health::Critical, text, COMPARE_MEMBERS_HINT));
+        return Some(Diagnosis::new(
+            DiagnosisKind::Quorum,
+            Health::Critical,
+            text,
+            compare_members_hint(),
+        ));
     }
 
     let knows_leader = status.member_facts().any(|it| it.raft_leader.is_some());
@@ -88,36 +99,48 @@ fn quorum_problem(status: &Verdict, setup: ClusterSetup) -> Option<Problem> {
     let is_out_of_reach = knows_leader && count_responding_voters(status) < needed;
     if status.raft_leader.is_none() && !is_out_of_reach {
         let text = "the voters are electing a raft leader";
-        return Some(Problem::new(Health::Degraded, text, COMPARE_MEMBERS_HINT));
+        return Some(Diagnosis::new(
+            DiagnosisKind::Quorum,
+            Health::Degraded,
+            text,
+            compare_members_hint(),
+        ));
     }
 
     if all_reads_failed(&status.nodes) {
         let text = "the raft leader has not confirmed its quorum in time";
-        return Some(Problem::new(Health::Degraded, text, COMPARE_MEMBERS_HINT));
+        return Some(Diagnosis::new(
+            DiagnosisKind::Quorum,
+            Health::Degraded,
+            text,
+            compare_members_hint(),
+        ));
     }
 
     if *voters == 2 {
         let text = "2 voters tolerate no failure: either of them can stop the cluster";
         let how = setup.choose_advice("kat-agent token create", "see etcdctl member add --help");
-        return Some(Problem::new(Health::Ok, text, format!("add a third one: {how}")));
+        let fix = format!("add a third one: {how}");
+        return Some(Diagnosis::new(DiagnosisKind::Quorum, Health::Ok, text, fix));
     }
     None
 }
 
 /// Reports a member that runs, but whose client port the command cannot reach to check it.
-pub(super) fn unchecked_member_problem(row: &Row) -> Option<Problem> {
+pub(super) fn unchecked_member_problem(row: &Row) -> Option<Diagnosis> {
     if !row.is_up() || row.fault != Some(Fault::Unreachable) {
         return None;
     }
     let why = row.extra.notes.details.get(UNCHECKED_REASON_KEY).and_then(|it| it.as_str());
     let why = why.map_or(String::new(), |why| format!(": {why}"));
     let runs = if row.extra.program == Some(Program::Etcd) { "runs etcd" } else { "runs" };
-    let text = format!("{} {runs}, and cannot be checked without its client port{why}", row.name());
-    Some(Problem::new(row.health_without(), text, ADD_ENDPOINT_HINT))
+    let values = [Part::member(row.name()), Part::words(runs), Part::words(why)];
+    let text = Sentence::new("{} {}, and cannot be checked without its client port{}", values);
+    Some(Diagnosis::new(DiagnosisKind::Member, row.health_without(), text, ADD_ENDPOINT_HINT))
 }
 
 /// Reports a member that does not respond, and distinguishes a broken link from a stopped member.
-fn down_member_problem(node: &Row, status: &Verdict, setup: ClusterSetup) -> Option<Problem> {
+fn down_member_problem(node: &Row, status: &Verdict, setup: ClusterSetup) -> Option<Diagnosis> {
     if node.is_up() {
         return None;
     }
@@ -136,24 +159,26 @@ fn down_member_problem(node: &Row, status: &Verdict, setup: ClusterSetup) -> Opt
              {reason}"
         );
         let fix = format!("check the firewall and the route from {seen_by} to {name}");
-        return Some(Problem::new(node.health_without(), text, fix));
+        return Some(Diagnosis::new(DiagnosisKind::Network, node.health_without(), text, fix));
     }
 
     // A member publishes its name at its first start.
     if name.is_empty() {
         let text = format!("a member was added for {urls}, and never started");
         let fix = if status.has_quorum {
-            format!("start it, or remove it: etcdctl member remove {}", node.member)
+            let command = format!("etcdctl member remove {}", node.member);
+            Fix::with_command("start it, or remove it", command)
         } else {
-            "start it with the variables that `etcdctl member add` has printed".to_owned()
+            "start it with the variables that `etcdctl member add` has printed".into()
         };
-        return Some(Problem::new(node.health_without(), text, fix));
+        return Some(Diagnosis::new(DiagnosisKind::Member, node.health_without(), text, fix));
     }
 
     // With etcd's API, the reason already names the client URL that was tried.
     let at = if setup == ClusterSetup::EtcdApi { "at".to_owned() } else { format!("at {urls}:") };
     let text = format!("{name} does not answer {at} {reason}");
-    Some(Problem::new(node.health_without(), text, down_member_advice(node, status, setup)))
+    let fix = down_member_advice(node, status, setup);
+    Some(Diagnosis::new(DiagnosisKind::Member, node.health_without(), text, fix))
 }
 
 /// The advice for a member that does not answer.
@@ -200,7 +225,7 @@ fn down_member_advice(node: &Row, status: &Verdict, setup: ClusterSetup) -> Stri
 }
 
 /// Reports the voters that respond to this node, but to which the voter `from` cannot connect.
-fn broken_links_problem(from: &Row, status: &Verdict) -> Option<Problem> {
+fn broken_links_problem(from: &Row, status: &Verdict) -> Option<Diagnosis> {
     if !is_responding_voter(from) {
         return None;
     }
@@ -214,46 +239,49 @@ fn broken_links_problem(from: &Row, status: &Verdict) -> Option<Problem> {
         return None;
     }
 
-    let text = format!("{} cannot connect to {}", from.name, targets.join(" or to "));
+    let values = [Part::member(&from.name), Part::words(targets.join(" or to "))];
+    let text = Sentence::new("{} cannot connect to {}", values);
     let fix = "these nodes run: check their addresses, and the firewall and the route between \
                them";
-    Some(Problem::new(Health::Degraded, text, fix))
+    Some(Diagnosis::new(DiagnosisKind::Network, Health::Degraded, text, fix))
 }
 
 /// Reports a member that responds, but says that one of its components is stalled.
-fn stuck_member_problem(node: &Row, setup: ClusterSetup) -> Option<Problem> {
-    let text = format!("{} is stuck: {}", node.name, stall_reason(node)?);
+fn stuck_member_problem(node: &Row, setup: ClusterSetup) -> Option<Diagnosis> {
+    let values = [Part::member(&node.name), Part::words(stall_reason(node)?)];
+    let text = Sentence::new("{} is stuck: {}", values);
     let fix = format!(
         "check its disk and its kernel log; it resumes when the disk does. If it does not, {}",
         setup.choose_advice("run there: systemctl restart kat-agent", "restart it")
     );
-    Some(Problem::new(Health::Degraded, text, fix))
+    Some(Diagnosis::new(DiagnosisKind::Member, Health::Degraded, text, fix))
 }
 
 /// Reports a member that responds, but has not heard from the cluster's raft leader.
-fn leaderless_member_problem(node: &Row, status: &Verdict) -> Option<Problem> {
+fn leaderless_member_problem(node: &Row, status: &Verdict) -> Option<Diagnosis> {
     let seconds = node.fresh()?.leaderless_seconds?;
     let leader = status.raft_leader.as_ref()?;
     if seconds < ELECTION_MAX || *leader == node.name {
         return None;
     }
-    let time = duration(seconds);
-    let text = format!("{} has not heard from the raft leader {leader} for {time}", node.name());
-    Some(Problem::new(Health::Degraded, text, "let both connect to the peer port of the other"))
+
+    let values = [Part::member(node.name()), Part::words(leader), Part::figure(duration(seconds))];
+    let text = Sentence::new("{} has not heard from the raft leader {} for {}", values);
+    let fix = "let both connect to the peer port of the other";
+    Some(Diagnosis::new(DiagnosisKind::Network, Health::Degraded, text, fix))
 }
 
 /// Reports a voter that runs, but has not applied the committed entries.
-fn lagging_voter_problem(node: &Row, status: &Verdict, setup: ClusterSetup) -> Option<Problem> {
+fn lagging_voter_problem(node: &Row, status: &Verdict, setup: ClusterSetup) -> Option<Diagnosis> {
     if node.fault != Some(Fault::Behind) || node.role != Role::Voter {
         return None;
     }
 
     // The duration is shown only for a stall that is too long for an election to explain.
-    let time = match node.checks().and_then(|checks| checks.stalled_seconds) {
-        Some(seconds) if seconds >= ELECTION_MAX => format!(" for {}", duration(seconds)),
-        _ => String::new(),
+    let (preposition, time) = match node.checks().and_then(|checks| checks.stalled_seconds) {
+        Some(seconds) if seconds >= ELECTION_MAX => (" for ", duration(seconds)),
+        _ => ("", String::new()),
     };
-    let text = format!("{} runs, but has not caught up with the raft log{time}", node.name());
 
     let store = status.member_facts().map(|it| it.snapshot_bytes).max().unwrap_or(0);
     let (cause, fix) = match node.fresh().and_then(|facts| facts.snapshot_room_bytes) {
@@ -271,5 +299,15 @@ fn lagging_voter_problem(node: &Row, status: &Verdict, setup: ClusterSetup) -> O
             format!("if it lasts, check its disk and its load, and {}", read_log_hint(setup)),
         ),
     };
-    Some(Problem::new(Health::Degraded, text + &cause, fix))
+
+    let text = Sentence::new(
+        "{} runs, but has not caught up with the raft log{}{}{}",
+        [
+            Part::member(node.name()),
+            Part::words(preposition),
+            Part::figure(time),
+            Part::words(cause),
+        ],
+    );
+    Some(Diagnosis::new(DiagnosisKind::Member, Health::Degraded, text, fix))
 }

@@ -17,9 +17,10 @@ use super::settings::Settings;
 use crate::config::Repair;
 use crate::errors::{Kind, Report};
 use crate::member::repair::{Repairs, Sockets};
+use crate::member::status::{DiagnosisKind, Health, Part, Sentence, UNTIL_FINISHED};
 use crate::member::{
     Lifecycle, Member, RevisionChoice, Routes, StopReason, UpkeepSettings, check_at_start,
-    check_store_dir, limit_memory, member_exists, quota, raise_revision, status, watch_health,
+    check_store_dir, limit_memory, member_exists, quota, raise_revision, watch_health,
 };
 use crate::migration;
 use crate::process::{SecondSignal, StopSignal, notify, restart};
@@ -243,7 +244,8 @@ fn apply_optional_flags(settings: &Settings, member: &Member) {
     tracing::warn!(event = "fsync_disabled", hint, "while it is the only member, this one {risk}");
     member.observer().add(move |notes| {
         if replica.reader().members().len() == 1 {
-            notes.problem(status::Health::Degraded, format!("{} {risk}", notes.name()), hint);
+            let text = Sentence::new("{} {}", [Part::member(notes.name()), Part::words(risk)]);
+            notes.problem(DiagnosisKind::Config, Health::Degraded, text, hint);
         }
     });
 }
@@ -260,7 +262,7 @@ fn spawn_background_tasks(settings: &Settings, lifecycle: &Lifecycle) {
     }
     if let Some(wal_dir) = wal_dir(settings) {
         let observer = lifecycle.member.observer();
-        observer.add_set_aside(&wal_dir.join("*.imported"), status::UNTIL_FINISHED);
+        observer.add_set_aside(&wal_dir.join("*.imported"), UNTIL_FINISHED);
     }
 
     let urls = initial_cluster_urls(&settings.flags);

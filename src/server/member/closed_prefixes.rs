@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 use super::du::{Quota, quotas_overlapping_prefix};
-use super::status::{Health, Notes, Observer};
+use super::status::{DiagnosisKind, Health, Notes, Observer};
 use kat_core::store::{Reader, parse_key_text};
 use kat_proto::units::size;
 use kat_wire::api::Load;
@@ -38,7 +38,7 @@ fn add_quotas_to_status(notes: &mut Notes, reader: &Reader) {
     }
     for quota in quotas.iter().filter(|quota| quota.closed) {
         let (problem, fix) = quota.explain();
-        notes.problem(Health::Degraded, problem, fix);
+        notes.problem(DiagnosisKind::Quota, Health::Degraded, problem, fix);
     }
 }
 

@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use serde::Serialize;
 use tokio::time::sleep;
 
-use super::status::{Health, Notes, Observer};
+use super::status::{DiagnosisKind, Health, Notes, Observer, Part, Sentence};
 use crate::config::MemoryLimit;
 use crate::process::Cgroups;
 use kat_core::budget::{self, used_bytes};
@@ -47,7 +47,7 @@ struct MemoryUsage {
 #[derive(Debug, PartialEq)]
 struct MemoryWarning {
     event: &'static str,
-    text: String,
+    text: Sentence,
     fix: &'static str,
 }
 
@@ -136,10 +136,10 @@ pub(super) async fn run_memory_monitor(replica: Replica) {
             );
         }
 
-        match memory.shortage_warning() {
+        match memory.shortage_warning("this member") {
             Some(MemoryWarning { event, text, fix }) => {
                 if logged.replace(event) != Some(event) {
-                    tracing::warn!(event, hint = fix, "this member {text}");
+                    tracing::warn!(event, hint = fix, "{text}");
                 }
                 quiet = 0;
             }
@@ -165,23 +165,24 @@ impl MemoryUsage {
         notes.fact("memory", self);
         let of = self.limit_bytes.map(|limit| format!(" of {}", size(limit))).unwrap_or_default();
         notes.line("Memory", format!("{}{of}", size(self.used_bytes)));
-        if let Some(MemoryWarning { text, fix, .. }) = self.shortage_warning() {
-            notes.problem(Health::Degraded, format!("{} {text}", notes.name()), fix);
+        if let Some(MemoryWarning { text, fix, .. }) = self.shortage_warning(&notes.name()) {
+            notes.problem(DiagnosisKind::Memory, Health::Degraded, text, fix);
         }
     }
 
     /// Returns a warning if the key index exceeds half of the memory limit, or memory use reaches
-    /// 80% of the limit. The caller puts the member's name before the warning's text.
-    fn shortage_warning(&self) -> Option<MemoryWarning> {
+    /// 80% of the limit. `name` is the subject of the warning's text.
+    fn shortage_warning(&self, name: &str) -> Option<MemoryWarning> {
         let limit = self.limit_bytes?;
-        let used = size(self.used_bytes);
-        let index = size(self.index_bytes);
-        let of = size(limit);
+        let used = Part::figure(size(self.used_bytes));
+        let index = Part::figure(size(self.index_bytes));
+        let of = Part::figure(size(limit));
 
         if self.index_bytes > limit / 2 {
-            let text = format!(
-                "needs about {index} for its index of keys, which will not fit into its memory \
-                 limit of {of} under load"
+            let text = Sentence::new(
+                "{} needs about {} for its index of keys, which will not fit into its memory \
+                 limit of {} under load",
+                [Part::member(name), index, of],
             );
             let fix = "Raise the limit to twice the index, or delete keys and compact";
             return Some(MemoryWarning { event: "index_too_large", text, fix });
@@ -191,9 +192,11 @@ impl MemoryUsage {
         if percent < 80 {
             return None;
         }
+
+        let values = [Part::member(name), used, Part::figure(format!("{percent}%")), of];
         Some(MemoryWarning {
             event: "memory_high",
-            text: format!("uses {used} of memory, {percent}% of its limit of {of}"),
+            text: Sentence::new("{} uses {} of memory, {} of its limit of {}", values),
             fix: "Raise the limit, or find the load: kat-agent top",
         })
     }
@@ -207,7 +210,7 @@ mod tests {
     fn a_warning_comes_at_four_fifths_of_the_limit_or_for_an_index_of_half() {
         let event = |used_bytes, index_bytes, limit_bytes| {
             MemoryUsage { used_bytes, limit_bytes, index_bytes }
-                .shortage_warning()
+                .shortage_warning("a")
                 .map(|it| it.event)
         };
         assert_eq!([event(799, 500, Some(1000)), event(u64::MAX, u64::MAX, None)], [None; 2]);

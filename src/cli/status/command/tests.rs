@@ -340,10 +340,13 @@ fn a_problem_of_several_members_is_stated_once() {
         with(id, |it| (it.store_bytes, it.sync_p99_millis) = (1_700_000_000, Some(millis)))
     });
     let [full, slow] = &of(nodes.to_vec()).problems[..] else { panic!("there are not two") };
-    assert!(full.text.starts_with("the store of node-a, node-b, node-c has 1.5GiB"), "{full:?}");
+    assert!(
+        full.text.to_string().starts_with("the store of node-a, node-b, node-c has 1.5GiB"),
+        "{full:?}"
+    );
     let text =
         "the disk of each of node-a, node-b, node-c is slow: syncs take up to 120/130/140 ms";
-    assert!(slow.text.starts_with(text), "{slow:?}");
+    assert!(slow.text.to_string().starts_with(text), "{slow:?}");
 }
 
 #[test]

@@ -10,7 +10,7 @@ use crate::context::facts::{
 };
 use crate::status::voters::UNCHECKED_REASON_KEY;
 use kat_proto::etcdserverpb::Member;
-use kat_server::member::status::Program;
+use kat_server::member::status::{DiagnosisKind, Program};
 use kat_wire::api::ClientCertificate;
 
 const NOW: i64 = 1_800_000_000;
@@ -121,9 +121,17 @@ fn the_removal_of_a_member_that_never_started_is_advised_only_with_a_quorum() {
     ] {
         let verdict = judge(&rows, ClusterSetup::Members, false);
         assert_eq!(verdict.has_quorum, has_quorum);
-        let problem = verdict.problems.iter().find(|it| it.text.contains("never started")).unwrap();
-        assert!(problem.fix.starts_with("start it"), "{problem:?}");
-        assert_eq!(problem.fix.contains("etcdctl member remove d"), has_quorum, "{problem:?}");
+        let problem = verdict
+            .problems
+            .iter()
+            .find(|it| it.text.to_string().contains("never started"))
+            .unwrap();
+        assert!(problem.fix.to_string().starts_with("start it"), "{problem:?}");
+        assert_eq!(
+            problem.fix.to_string().contains("etcdctl member remove d"),
+            has_quorum,
+            "{problem:?}"
+        );
     }
 }
 
@@ -188,7 +196,10 @@ fn what_etcds_api_does_not_show_is_not_taken_for_a_fault_or_for_health() {
     let Verdict { has_quorum, voters_up, problems, summary, .. } = verdict;
     assert!(summary.ends_with("more voters run than answer here"), "{summary}");
     assert!(has_quorum && voters_up == 1);
-    assert!(problems.iter().all(|it| it.fix.starts_with("it may run: add")), "{problems:?}");
+    assert!(
+        problems.iter().all(|it| it.fix.to_string().starts_with("it may run: add")),
+        "{problems:?}"
+    );
 }
 
 #[test]
@@ -203,7 +214,7 @@ fn hidden_names_do_not_change_the_health() {
     };
     let closed = |row: &mut Row| {
         let notes = row.extra.notes.private();
-        notes.problem(Health::Degraded, "/secret/ is closed", "delete keys");
+        notes.problem(DiagnosisKind::Quota, Health::Degraded, "/secret/ is closed", "delete keys");
         notes.line("Writes", "gets most from secret");
         notes.fact("writer", &"secret");
     };
@@ -233,7 +244,12 @@ fn the_notes_of_the_members_join_the_verdict() {
     let mut rows = [member(0xb), member(0xa), member(0xc)];
     for (row, age) in rows.iter_mut().zip(["2h", "1h"]) {
         row.extra.notes.line("Scrub", format!("{age} ago"));
-        row.extra.notes.problem(Health::Degraded, "/a/ is closed", "delete keys");
+        row.extra.notes.problem(
+            DiagnosisKind::Quota,
+            Health::Degraded,
+            "/a/ is closed",
+            "delete keys",
+        );
     }
     let verdict = judge(&rows, ClusterSetup::Members, false);
     let no_backups =
@@ -258,7 +274,10 @@ fn a_client_certificate_is_a_notice_until_its_renewal_is_late() {
             row
         });
         let status = judge(&rows, ClusterSetup::Members, false);
-        (status.health, status.problems.iter().map(|it| &*it.text).collect::<Vec<_>>().join("|"))
+        (
+            status.health,
+            status.problems.iter().map(|it| it.text.to_string()).collect::<Vec<_>>().join("|"),
+        )
     };
     let text = |when: &str| format!("the client certificate of api at 10.0.0.5 {when}");
     assert_eq!(check(31, 365), (Health::Ok, String::new()));
@@ -280,7 +299,10 @@ fn quotas_that_differ_are_a_notice_that_names_the_members() {
     let rows = [with(0xa, "/q/=1MiB", false), stock(0xb), with(0xc, "/q/=10KiB", true)];
     let status = judge(&rows, ClusterSetup::Members, true);
     let text = "differ: /q/=10KiB on c (has closed /q/); /q/=1MiB on a; none on b";
-    assert!(status.health == Health::Ok && status.problems[0].text.ends_with(text), "{status:?}");
+    assert!(
+        status.health == Health::Ok && status.problems[0].text.to_string().ends_with(text),
+        "{status:?}"
+    );
     let rows = [with(0xa, "/q/=1B,/r/=2B", true), with(0xb, "/r/=2B,/q/=1B", false), down(0xc)];
     assert_eq!(judge(&rows, ClusterSetup::Members, false).problems.len(), 1);
 }
@@ -295,7 +317,7 @@ fn the_fix_ends_the_warning_for_every_mix_of_live_keys_history_and_freed_space()
         it.quota_bytes = 100_000_000;
         it.snapshot_bytes = (live + history) * 1_000_000;
         it.history = Some(LargePrefix { prefix: String::new(), bytes: history * 1_000_000 });
-        let fix = judge(&[row], ClusterSetup::Members, false).problems.remove(0).fix;
+        let fix = judge(&[row], ClusterSetup::Members, false).problems.remove(0).fix.to_string();
         let in_use = if fix.contains("etcdctl compact") { live } else { live + history };
         let total = if fix.contains("etcdctl defrag") { in_use } else { 99 };
         let raises = ["--quota-backend-bytes=198", "ETCD_QUOTA_BACKEND_BYTES", "--config-file"]
@@ -323,7 +345,10 @@ fn no_fix_of_another_alarm_clears_the_alarm_corrupt() {
         for (kind, disarms) in [("NOSPACE", true), ("UNKNOWN", true), ("CORRUPT", false)] {
             facts(&mut row).alarms.push(Alarm { kind: kind.to_owned(), member: "a".to_owned() });
             let found = judge(std::slice::from_ref(&row), ClusterSetup::Members, false).problems;
-            assert!(found.iter().all(|it| it.fix.contains("alarm disarm") == disarms), "{found:?}");
+            assert!(
+                found.iter().all(|it| it.fix.to_string().contains("alarm disarm") == disarms),
+                "{found:?}"
+            );
         }
     }
 }
@@ -333,7 +358,7 @@ fn the_advice_to_compact_says_what_cannot_be_restored_afterwards() {
     let warnings = |archive: Option<serde_json::Value>| {
         let mut row = full_of_history();
         archive.iter().for_each(|it| row.extra.notes.fact("archive", it));
-        let fix = judge(&[row], ClusterSetup::Members, false).problems.remove(0).fix;
+        let fix = judge(&[row], ClusterSetup::Members, false).problems.remove(0).fix.to_string();
         ["undone", "gap"].map(|word| fix.contains(word))
     };
     assert_eq!(warnings(None), [true, false]);
@@ -361,7 +386,7 @@ fn different_memory_limits_are_a_notice() {
     for large in [Some(1 << 30), None] {
         let found = problems(large, small);
         assert_eq!(found[0].health, Health::Ok);
-        let text = &found[0].text;
+        let text = found[0].text.to_string();
         assert!(text.ends_with("a may accept a write that does not fit into the 256MiB of b"));
     }
 }

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::member::status::{Health, Notes, UNTIL_DELETED};
+use crate::member::status::{DiagnosisKind, Health, Notes, Part, Sentence, UNTIL_DELETED};
 use kat_archive::{Error, Fault, Summary, VerificationResult, now_millis, short_time};
 use kat_proto::units::{duration, size};
 use kat_wire::api::Gauge;
@@ -126,34 +126,36 @@ impl ArchiveState {
         }
 
         let is_behind = self.behind_seconds > ARCHIVE_LAG_SECONDS_MAX;
-        let behind = duration(self.behind_seconds);
+        let behind = Part::figure(duration(self.behind_seconds));
+        let member = Part::member(name);
         let problem = match &self.problem {
             Some(why) if !self.writes => {
-                Some((format!("{name} could not write the archive: {why}"), &*why.fix))
+                let values = [member, Part::words(why)];
+                Some((Sentence::new("{} could not write the archive: {}", values), &*why.fix))
             }
             // These errors are not transient, so they are reported without a lag.
             Some(why) if matches!(why.fault, Fault::Key | Fault::Usage | Fault::Unsafe) => {
-                Some((format!("{name} cannot write the archive: {why}"), &*why.fix))
+                let values = [member, Part::words(why)];
+                Some((Sentence::new("{} cannot write the archive: {}", values), &*why.fix))
             }
             Some(why) if is_behind => {
-                Some((format!("the archive of {name} is {behind} behind: {why}"), &*why.fix))
+                let values = [member, behind, Part::words(why)];
+                Some((Sentence::new("the archive of {} is {} behind: {}", values), &*why.fix))
             }
             None if is_behind
                 && (!self.is_writing_base || self.behind_seconds > BASE_LAG_SECONDS_MAX) =>
             {
-                Some((
-                    format!("the archive of {name} is {behind} behind"),
-                    "check its disk or its bucket",
-                ))
+                let text = Sentence::new("the archive of {} is {} behind", [member, behind]);
+                Some((text, "check its disk or its bucket"))
             }
             _ => None,
         };
 
         if let Some((text, fix)) = problem {
-            notes.problem(Health::Degraded, text, fix);
+            notes.problem(DiagnosisKind::Backup, Health::Degraded, text, fix);
         }
         if let Some(Error { what, fix, .. }) = self.failed_check() {
-            notes.problem(Health::Degraded, what, &fix);
+            notes.problem(DiagnosisKind::Backup, Health::Degraded, what, &fix);
         }
     }
 

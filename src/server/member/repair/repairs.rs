@@ -16,7 +16,7 @@ use crate::errors::Report;
 use crate::member::data_dir::MEMBER;
 use crate::member::kept;
 use crate::member::member::Member;
-use crate::member::status::{Health, Notes};
+use crate::member::status::{DiagnosisKind, Fix, Health, Notes, Part, Sentence};
 use crate::process::{notify, set_disk_failure_handler};
 use kat_core::replica::repair::Fault;
 use kat_core::store::Reader;
@@ -132,7 +132,7 @@ impl Repairs {
         let set = transport.beacon().statefulset.get().cloned();
         member.observer().add(move |notes: &mut Notes| {
             if let Some(WaitReason { reason, hint }) = set.as_ref().and_then(|set| set.wait()) {
-                notes.problem(Health::Degraded, reason, hint);
+                notes.problem(DiagnosisKind::Member, Health::Degraded, reason, hint);
             }
             add_repairs_to_status(&for_status, notes);
             add_replacements_to_status(&reader, notes);
@@ -205,14 +205,21 @@ fn add_repairs_to_status(repairer: &Repairer, notes: &mut Notes) {
     }
 
     if REPAIRS_MAX <= recent.len() {
-        let text = format!("{name} was repaired twice in a day, and gets no third repair");
-        notes.problem(Health::Degraded, text, "Check its kernel log, and replace its disk");
+        let text =
+            Sentence::of_member("{} was repaired twice in a day, and gets no third repair", &name);
+        notes.problem(
+            DiagnosisKind::Damage,
+            Health::Degraded,
+            text,
+            "Check its kernel log, and replace its disk",
+        );
     }
 
     if let Some((obstacle, fix)) = repairer.obstacle() {
         let state = if repairer.is_stale() { "has no room for a snapshot" } else { "is damaged" };
-        let text = format!("{name} {state}, and its repair waits: {obstacle}");
-        notes.problem(Health::Degraded, text, fix);
+        let values = [Part::member(&name), Part::words(state), Part::words(obstacle)];
+        let text = Sentence::new("{} {}, and its repair waits: {}", values);
+        notes.problem(DiagnosisKind::Damage, Health::Degraded, text, fix);
     }
 }
 
@@ -224,11 +231,12 @@ fn add_replacements_to_status(reader: &Reader, notes: &mut Notes) {
     for pb::Member { name, id, .. } in members.iter().filter(|member| is_joining(member, &removed))
     {
         let text = format!("{name} has lost its data, and its replacement is not finished");
-        let fix = format!(
+        let advice = format!(
             "stop no other member. Keep {name} running until it has caught up; if it is gone for \
-             good: etcdctl member remove {id:x}"
+             good"
         );
-        notes.problem(Health::Degraded, text, fix);
+        let fix = Fix::with_command(advice, format!("etcdctl member remove {id:x}"));
+        notes.problem(DiagnosisKind::Damage, Health::Degraded, text, fix);
     }
 }
 

@@ -8,7 +8,7 @@ use tonic::Status;
 use crate::errors::quoted;
 use crate::member::member::Member;
 use crate::member::repair::Repairs;
-use crate::member::status::{Health, Notes};
+use crate::member::status::{DiagnosisKind, Health, Notes, Part, Sentence};
 use kat_core::replica::{FORK_ADVICE, Replica};
 use kat_proto::ids::LogIndex;
 use kat_upkeep::repair::Repairer;
@@ -73,8 +73,9 @@ fn add_scrub_to_status(scrubs: &Scrubs, replica: &Replica, data_dir: &Path, note
     }
 
     if replica.is_forked() {
-        let text = format!("{name} has acknowledged writes that the raft leader lacks");
-        notes.problem(Health::Degraded, text, FORK_ADVICE);
+        let text =
+            Sentence::of_member("{} has acknowledged writes that the raft leader lacks", &name);
+        notes.problem(DiagnosisKind::Damage, Health::Degraded, text, FORK_ADVICE);
     }
 
     for Finding { kind, text } in standing.problems() {
@@ -93,7 +94,8 @@ fn add_scrub_to_status(scrubs: &Scrubs, replica: &Replica, data_dir: &Path, note
         } else {
             "when all members are up, run kat-agent scrub; replace a member that differs"
         };
-        let text = format!("Scrub of {name}: {}: {text}", kind.label());
-        notes.problem(Health::Degraded, text, fix);
+        let values = [Part::member(&name), Part::words(kind.label()), Part::words(text)];
+        let text = Sentence::new("Scrub of {}: {}: {}", values);
+        notes.problem(DiagnosisKind::Damage, Health::Degraded, text, fix);
     }
 }

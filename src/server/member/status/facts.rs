@@ -263,14 +263,6 @@ pub struct Problem {
     pub fix: String,
 }
 
-impl Problem {
-    /// Creates a problem from its severity, description and fix.
-    #[doc(hidden)]
-    pub fn new(health: Health, text: impl Into<String>, fix: impl Into<String>) -> Problem {
-        Problem { health, text: text.into(), fix: fix.into() }
-    }
-}
-
 /// The state of a node's certificate authority.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]

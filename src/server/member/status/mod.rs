@@ -11,7 +11,7 @@
 //! over time, `space.rs` finds what fills the store, and `samples.rs` keeps the last hour for the
 //! charts. `disk.rs` measures the member's files, `certificates.rs` reads expiry times, and
 //! `asked.rs` identifies the member to a command. The types that releases have exported are in
-//! [`facts`], the others in `survey.rs`.
+//! [`facts`], the others in `survey.rs`. A problem is a [`Diagnosis`], with a [`Sentence`].
 //!
 //! - A survey needs no quorum: it has the state of this member and of those that respond.
 //! - A member that does not respond, or does not replicate, delays a survey by a second or two.
@@ -22,6 +22,8 @@
 mod asked;
 mod certificates;
 mod checks;
+mod diagnosis;
+mod diagnosis_json;
 mod disk;
 pub mod facts;
 mod histogram;
@@ -30,6 +32,7 @@ mod others;
 mod own;
 mod permissions;
 mod samples;
+mod sentence;
 mod serve;
 mod space;
 mod survey;
@@ -37,10 +40,12 @@ mod timeline;
 
 pub use asked::PingResponse;
 pub use checks::{APPLY_WITHIN, ELECTION_MAX, PeerUnreachable, reason};
+pub use diagnosis::{Diagnosis, DiagnosisKind, Fix};
 pub use disk::{UNTIL_DELETED, UNTIL_FINISHED};
 pub use facts::Health;
 pub use observer::Observer;
 pub use samples::Sample;
+pub use sentence::{Part, Sentence};
 pub(super) use serve::{
     peer_router, register_status_queries, run_read_probes, start_status_collection,
 };

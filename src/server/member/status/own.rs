@@ -7,8 +7,10 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
+use super::diagnosis::DiagnosisKind;
 use super::facts::{Alarm, DiskSpace, Health, NodeFacts, Role};
 use super::observer::{Observer, StatusHooks};
+use super::sentence::{Part, Sentence};
 use super::survey::{EXPIRES_SOON_SECONDS, Notes};
 use super::{checks, permissions};
 use crate::member::monitor::alarm_name;
@@ -89,14 +91,16 @@ pub(super) async fn collect_report(observer: &Arc<Observer>) -> MemberStatusRepo
     notes.fact("started", &observer.started);
 
     if observer.api.is_at_connection_limit() {
-        let text = format!("{} accepts no more connections of clients", notes.name());
+        let text = Sentence::of_member("{} accepts no more connections of clients", &notes.name());
         let fix = "close idle clients, or raise the limit of open files (LimitNOFILE=) or of \
                    memory, and restart it";
-        notes.problem(Health::Degraded, text, fix);
+        notes.problem(DiagnosisKind::Network, Health::Degraded, text, fix);
     }
     if let Some(why) = tls_obstacle {
-        let text = format!("{} refuses all new TLS connections: {why}", notes.name());
-        notes.problem(Health::Degraded, text, "correct the file; the member needs no restart");
+        let values = [Part::member(notes.name()), Part::words(why)];
+        let text = Sentence::new("{} refuses all new TLS connections: {}", values);
+        let fix = "correct the file; the member needs no restart";
+        notes.problem(DiagnosisKind::Certificate, Health::Degraded, text, fix);
     }
 
     notes.certificates = observer.api.client_certificates();

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 
+use super::diagnosis::{DiagnosisKind, Fix};
 use super::facts::Health;
 use super::survey::Notes;
 use kat_core::store::{GRANTS_FORMAT, Reader, key_text};
@@ -26,7 +27,7 @@ pub(super) fn report_duplicate_permissions(reader: &Reader, notes: &mut Notes) {
         for duplicates in ranges.filter(|same| same.len() > 1).take(left) {
             let (text, fix) =
                 describe_duplicate_permissions(&key_text(role.as_bytes()), duplicates, replaces);
-            notes.private().problem(Health::Ok, text, fix);
+            notes.private().problem(DiagnosisKind::Config, Health::Ok, text, fix);
             left -= 1;
         }
     }
@@ -38,7 +39,7 @@ fn describe_duplicate_permissions(
     role: &str,
     duplicates: &[Permission],
     replaces: bool,
-) -> (String, String) {
+) -> (String, Fix) {
     let key = key_text(&duplicates[0].key);
     let end = key_text(&duplicates[0].range_end);
     let range_end = &duplicates[0].range_end[..];
@@ -62,16 +63,16 @@ fn describe_duplicate_permissions(
             && word.chars().all(|it| it.is_ascii_alphanumeric() || "/._-".contains(it))
     };
     if key.is_empty() || ![role, &key, end].into_iter().all(is_plain) {
-        return (text, "revoke that range, and grant the intended permission again".to_owned());
+        return (text, "revoke that range, and grant the intended permission again".into());
     }
 
     let last = name(&duplicates[duplicates.len() - 1]);
-    let revoke = format!("etcdctl role revoke-permission {role} {arguments}; ");
-    let revoke = if replaces { "" } else { &revoke };
-    let fix = format!(
-        "to keep only {last}: {revoke}etcdctl role grant-permission {role} {last} {arguments}"
-    );
-    (text, fix)
+    let mut commands = Vec::new();
+    if !replaces {
+        commands.push(format!("etcdctl role revoke-permission {role} {arguments}"));
+    }
+    commands.push(format!("etcdctl role grant-permission {role} {last} {arguments}"));
+    (text, Fix { advice: format!("to keep only {last}"), commands })
 }
 
 #[cfg(test)]
@@ -86,7 +87,7 @@ mod tests {
                 key: "/a".into(),
                 range_end: end.into(),
             });
-            describe_duplicate_permissions(role, &both, replaces).1
+            describe_duplicate_permissions(role, &both, replaces).1.to_string()
         };
         assert_eq!(
             fix("app", "/b", true),

@@ -9,7 +9,9 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::facts::{Checks, Health, MemberState, NodeFacts, NodeStatus, Problem, Role};
+use super::diagnosis::{Diagnosis, DiagnosisKind, Fix};
+use super::facts::{Checks, Health, MemberState, NodeFacts, NodeStatus, Role};
+use super::sentence::Sentence;
 use kat_proto::etcdserverpb::Member;
 use kat_proto::ids::MemberId;
 use kat_wire::api::ClientCertificate;
@@ -78,7 +80,7 @@ pub struct Notes {
     /// The lines for the text output and the status web page.
     pub lines: Vec<Line>,
     /// The problems, which count for the health verdict.
-    pub problems: Vec<Problem>,
+    pub problems: Vec<Diagnosis>,
     /// The client certificates that expire soon.
     pub certificates: Vec<ClientCertificate>,
     /// The additions that name keys or clients, which only administrators may see.
@@ -120,7 +122,8 @@ pub(super) fn redact_keys_and_clients(facts: Option<&mut NodeFacts>, notes: &mut
 
     for problem in notes.private.take().into_iter().flat_map(|private| private.problems) {
         let text = "there is a problem that names keys or clients, which are hidden here";
-        notes.problem(problem.health, text, "as an administrator, run: kat-agent status");
+        let fix = "as an administrator, run: kat-agent status";
+        notes.problem(problem.kind, problem.health, text, fix);
     }
 }
 
@@ -231,7 +234,13 @@ impl Notes {
     }
 
     /// Adds a problem. The status shows equal problems of several members once.
-    pub fn problem(&mut self, health: Health, text: impl Into<String>, fix: impl Into<String>) {
-        self.problems.push(Problem::new(health, text, fix));
+    pub fn problem(
+        &mut self,
+        kind: DiagnosisKind,
+        health: Health,
+        text: impl Into<Sentence>,
+        fix: impl Into<Fix>,
+    ) {
+        self.problems.push(Diagnosis::new(kind, health, text, fix));
     }
 }
