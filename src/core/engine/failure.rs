@@ -11,6 +11,7 @@ use std::sync::OnceLock;
 
 use parking_lot::Mutex;
 
+use super::messages::{SystemError, is_failed_read};
 use super::pinned;
 
 thread_local! {
@@ -119,17 +120,16 @@ impl FirstFailure {
         }
 
         let why = why.to_string();
+        let error = SystemError::named_in(&why);
         // In the first two cases the disk is healthy, and a later restart can succeed.
-        let (cause, what) = if why.contains("Too many open files") {
-            (Cause::NoDescriptor, "no file descriptor left for")
-        } else if why.contains("No space left") || why.contains("uota exceeded") {
-            (Cause::DiskFull, "disk full:")
-        } else if is_damage {
-            (Cause::Damaged(path.to_owned()), "damaged data in")
-        } else if why.contains("While pread") || why.contains("No such file") {
-            (Cause::Unreadable(path.to_owned()), "disk failure in")
-        } else {
-            (Cause::Disk, "disk failure in")
+        let (cause, what) = match error {
+            Some(SystemError::NoDescriptor) => (Cause::NoDescriptor, "no file descriptor left for"),
+            Some(SystemError::DiskFull) => (Cause::DiskFull, "disk full:"),
+            _ if is_damage => (Cause::Damaged(path.to_owned()), "damaged data in"),
+            _ if is_failed_read(&why) || error == Some(SystemError::Missing) => {
+                (Cause::Unreadable(path.to_owned()), "disk failure in")
+            }
+            _ => (Cause::Disk, "disk failure in"),
         };
         self.record_and_panic(cause.with(format!("{what} {}: {why}", path.display())))
     }

@@ -18,7 +18,8 @@
 //! `generations.rs` manages the successive state engines of a member. `wal.rs` removes a torn write
 //! after a power failure, `durable.rs` tells such a write from damage, and `saved.rs` rescues a
 //! store whose files were deleted. [`bolt`] reads and writes bbolt files, etcd's snapshot format.
-//! [`pinned`] keeps all writes in the directories that were opened.
+//! [`pinned`] keeps all writes in the directories that were opened. `messages.rs` classifies
+//! RocksDB's errors.
 
 mod batch;
 pub mod bolt;
@@ -29,6 +30,7 @@ mod generations;
 mod headroom;
 mod memory;
 mod merge;
+mod messages;
 pub mod pinned;
 mod prefetch;
 mod raft_log;
@@ -59,6 +61,7 @@ pub use self::generations::{
     Generations, MemoryGenerations, RocksGenerations, SUPERSEDED, room_to_keep,
 };
 pub use self::memory::Memory;
+pub use self::messages::SystemError;
 pub use self::raft_log::{LogFileState, RaftLog};
 pub use self::reports::{CHECK_MOUNT, engine_failure};
 pub use self::rocks::Rocks;

@@ -4,51 +4,43 @@
 //! or disconnected volume.
 
 use super::Damage;
+use super::messages::{SystemError, is_locked_damage};
 use super::pinned::DirectoryChanged;
 use kat_proto::report::{Kind, Report, damaged};
 
-/// OS error messages that indicate a file system problem, and say nothing about a file's data.
-const FILE_SYSTEM_ERRORS: [&str; 8] = [
-    "Read-only file system",
-    "Operation not permitted",
-    "Operation not supported",
-    "Function not implemented",
-    "No locks available",
-    "Stale file handle",
-    "Transport endpoint is not connected",
-    "Cannot allocate memory",
-];
+const STOP_LOCK_HOLDER_HINT: &str = "stop the process that uses it";
 
 /// Returns the operator's report for a storage engine that cannot be opened.
 pub fn engine_failure(why: &Damage) -> Report {
-    match why {
-        Damage::Io(text) if FILE_SYSTEM_ERRORS.iter().any(|refusal| text.contains(refusal)) => {
+    let text = match why {
+        Damage::Locked(_) => return Kind::LOCKED.report(why.to_string(), STOP_LOCK_HOLDER_HINT),
+        Damage::Corrupt(text) => return damaged(text),
+        Damage::Io(text) => text,
+    };
+    if is_locked_damage(text) {
+        return Kind::LOCKED.report(text, STOP_LOCK_HOLDER_HINT);
+    }
+
+    match SystemError::named_in(text) {
+        Some(SystemError::Unfit) => {
             let fix = "check the mount and the kernel's log: the store needs a writable file \
                        system with locks and fsync. Its data may be intact";
             Kind::IO.report("the file system cannot host the store", fix).because(text)
         }
-        Damage::Locked(path) => {
-            let what = format!("{path} is in use by another process");
-            Kind::LOCKED.report(what, "stop the process that uses it")
-        }
-        // A `Damage::Locked` error that was turned into text on its way through `UnusableMember`.
-        Damage::Io(text) if text.ends_with(&Damage::Locked(String::new()).to_string()) => {
-            Kind::LOCKED.report(text, "stop the process that uses it")
-        }
-        Damage::Io(text) if is_disk_full_error(text) => {
+        Some(SystemError::DiskFull) => {
             let fix = "free space on that file system; nothing was overwritten";
             Kind::NO_SPACE.report("the store's disk is full", fix).because(text)
         }
-        Damage::Io(text) if text.contains("Permission denied") => {
+        Some(SystemError::Denied) => {
             let fix = "give this user read and write permission there";
             Kind::NO_ACCESS.report("cannot access the store's files", fix).because(text)
         }
-        Damage::Io(text) if text.contains("Too many open files") => {
+        Some(SystemError::NoDescriptor) => {
             let fix = "raise the limit of open files (LimitNOFILE= in a service unit)";
             Kind::IO.report("the open file limit is too low", fix).because(text)
         }
         // RocksDB reports a missing or truncated file as a failed read.
-        Damage::Corrupt(text) | Damage::Io(text) => damaged(text),
+        Some(SystemError::Missing | SystemError::Device) | None => damaged(text),
     }
 }
 
@@ -61,11 +53,6 @@ impl From<&DirectoryChanged> for Report {
     fn from(changed: &DirectoryChanged) -> Report {
         Kind::DIRECTORY_CHANGED.report("the member has stopped", CHECK_MOUNT).because(changed)
     }
-}
-
-/// Returns whether an error message means that the disk is full or the quota is exceeded.
-fn is_disk_full_error(text: &str) -> bool {
-    text.contains("No space left") || text.contains("Disk quota exceeded")
 }
 
 #[cfg(test)]

@@ -17,6 +17,7 @@ use tempfile::TempDir;
 
 use super::directory::Directory;
 use super::failure::{Cause, FirstFailure, Panic};
+use super::messages::{is_failed_lock, is_failed_read};
 use super::pinned;
 use super::prefetch::CacheMissDetector;
 use super::rewrites::{CompactionMode, ManualCompactions};
@@ -365,7 +366,7 @@ impl Rocks {
     }
 
     fn panic_on_disk_error(&self, why: &str, is_damage: bool) -> ! {
-        if (is_damage || why.contains("While pread")) && !self.options.wal && self.lock.is_some() {
+        if (is_damage || is_failed_read(why)) && !self.options.wal && self.lock.is_some() {
             pinned::write(&self.directory.path.join(SUSPECT_MARKER_FILE), "").ok();
         }
         self.failure.classify_and_panic(&self.directory.path, &why, is_damage)
@@ -576,13 +577,8 @@ pub(super) fn to_open_error(directory: &Directory, why: &Error) -> Damage {
     let path = directory.path.display();
     let text = format!("{path}: {}", directory.with_configured_path(why.as_ref()));
     match why.kind() {
-        ErrorKind::IOError if is_lock_error(&text) => Damage::Locked(path.to_string()),
+        ErrorKind::IOError if is_failed_lock(&text) => Damage::Locked(path.to_string()),
         ErrorKind::IOError => Damage::Io(text),
         _ => Damage::Corrupt(text),
     }
-}
-
-/// Returns whether a RocksDB error means that this or another process holds the engine's lock.
-fn is_lock_error(text: &str) -> bool {
-    text.contains("While lock file") || text.contains("lock hold by current process")
 }

@@ -7,10 +7,11 @@ use std::path::Path;
 use rocksdb::{DB, Error};
 
 use super::Options;
+use super::messages::is_data_loss;
 use super::rocks::{Rocks, to_open_error};
 use super::rocks_files::{self, open_directory};
 use super::rocks_options::{db_options, family_descriptors, long_scan_options};
-use super::scrub::{ScrubError, THROTTLE_STEP_BYTES, Throttle, evict_matching_files, is_data_loss};
+use super::scrub::{ScrubError, THROTTLE_STEP_BYTES, Throttle, evict_matching_files};
 
 /// The number of files that a scrub keeps open. RocksDB accepts no lower limit.
 const SCRUB_OPEN_FILES_MAX: i32 = 20;

@@ -7,8 +7,6 @@ use std::path::Path;
 
 use rustix::fs::{Advice, fadvise};
 
-use super::Damage;
-
 /// A callback that gets the number of bytes that a scrub has just read, and returns whether the
 /// scrub may continue. It may block to limit the read rate.
 pub type Throttle<'a> = dyn FnMut(u64) -> bool + 'a;
@@ -32,16 +30,6 @@ impl ScrubError {
     /// Returns the error for a scrub that its [`Throttle`] has stopped.
     pub(crate) fn stopped() -> ScrubError {
         ScrubError::Unread("the member has stopped".to_owned())
-    }
-}
-
-/// Returns whether an error means that the database has lost data. That includes a missing or
-/// unreadable file, which RocksDB reports as an I/O error.
-pub(super) fn is_data_loss(damage: &Damage) -> bool {
-    match damage {
-        Damage::Corrupt(_) => true,
-        Damage::Io(text) => text.contains("No such file") || text.contains("Input/output error"),
-        Damage::Locked(_) => false,
     }
 }
 

@@ -15,7 +15,7 @@ use super::data_dir::{LOG, MEMBER, STATE};
 use super::member::LOG_ENGINE_OPTIONS;
 use super::stopped::{catch, copy_engines_to_temp, temp_dir_full_error};
 use crate::errors::{Kind, Report};
-use kat_core::engine::{Damage, Generations as _, RaftLog, RocksGenerations, engine_failure};
+use kat_core::engine::{Generations as _, RaftLog, RocksGenerations, SystemError};
 use kat_core::replica::apply_remains;
 use kat_core::store::{self, Losses, Reader, Store, key_text};
 
@@ -53,7 +53,8 @@ impl SalvagedStore {
         refusal: Report,
     ) -> Result<SalvagedStore, Report> {
         let cause = refusal.why.clone().unwrap_or_else(|| refusal.what.clone());
-        let is_damage = refusal.is_damage() || cause.contains("Input/output error");
+        let is_damage =
+            refusal.is_damage() || SystemError::named_in(&cause) == Some(SystemError::Device);
         if !is_damage {
             return Err(refusal);
         }
@@ -103,7 +104,7 @@ impl SalvagedStore {
                     let loss = (!lost.is_empty()).then_some(refusal);
                     return Ok(SalvagedStore { reader, warning, loss, _copy: copy });
                 }
-                Err(why) if engine_failure(&Damage::Io(why.clone())).is(Kind::NO_SPACE) => {
+                Err(why) if SystemError::named_in(&why) == Some(SystemError::DiskFull) => {
                     return Err(temp_dir_full_error(copy.path().parent().unwrap_or(copy.path())));
                 }
                 Ok(None) | Err(_) => {}

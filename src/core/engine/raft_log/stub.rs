@@ -9,7 +9,7 @@
 use std::ops::ControlFlow;
 use std::path::Path;
 
-pub(super) use crate::engine::scrub::is_data_loss;
+pub(super) use crate::engine::messages::is_data_loss;
 use crate::engine::{Batch, Damage, Engine as _, Family, Options, Rocks, rocks_files};
 
 pub(super) const ENTRIES_FAMILY: Family = Family(0);
