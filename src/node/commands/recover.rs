@@ -181,6 +181,7 @@ pub(crate) async fn force_single_member(
             .map_err(|why| disk("write", &path, &why))?;
         // The member has no peers left, so its transport needs no TLS and no source address.
         Member::open(&data_dir, &options, api::Options::default(), transport(None, None)?)
+            .map_err(Report::from)
     };
     let member = spawn_blocking(open).await.map_err(|why| store_open_error(&why))??;
     let raised = raise_revision(member.replica(), revision).await;

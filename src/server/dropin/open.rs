@@ -21,6 +21,7 @@ use crate::member::{
 };
 use crate::migration::{self, TakeoverPlan};
 use kat_core::engine::synced;
+use kat_upkeep::repair::OpenFailure;
 use kat_upkeep::{FIRST_PODS, MemberPath, scale};
 use kat_wire::api::{Listener, Tls, Transport};
 
@@ -232,7 +233,7 @@ fn create_or_take_over(
 }
 
 /// Opens the existing member in the data directory.
-fn open_existing_member(settings: &Settings, transport: &Transport) -> Result<Member, Report> {
+fn open_existing_member(settings: &Settings, transport: &Transport) -> Result<Member, OpenFailure> {
     let data_dir = &settings.data_dir;
     let api = settings.api.clone();
     let member = Member::open(data_dir, &settings.replica, api, transport.clone())?;

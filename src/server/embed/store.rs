@@ -268,7 +268,7 @@ fn open_single_member(data_dir: &Path, name: &str, quota_bytes: i64) -> Result<M
         adds_members: false,
         ..api::Options::default()
     };
-    Member::open(data_dir, &replica_options(&api, quota_bytes), api, transport(None, None)?)
+    Ok(Member::open(data_dir, &replica_options(&api, quota_bytes), api, transport(None, None)?)?)
 }
 
 impl Store {

@@ -29,6 +29,7 @@ use kat_core::store::{self, Caller, ImportAs, ImportSummary, Request};
 use kat_core::tasks::spawn_blocking;
 use kat_proto::ids::{ClusterId, MemberId};
 use kat_proto::kat::log::{MemberAttributes, MemberUpdate};
+use kat_upkeep::repair::OpenFailure;
 use kat_wire::api::{self, Api, ClientTls, Exclusion, Transport, TransportOptions};
 
 /// A file that every RocksDB database has.
@@ -189,7 +190,7 @@ impl Member {
         options: &Options,
         api: api::Options,
         peers: Transport,
-    ) -> Result<Member, Report> {
+    ) -> Result<Member, OpenFailure> {
         let place = data_dir.join(MEMBER);
 
         // The directories are pinned before a file is opened, so that no write can reach another
@@ -199,14 +200,17 @@ impl Member {
 
         // The engines are opened read-only, so that a member that is refused as damaged keeps its
         // files unchanged.
-        let (log, states) =
-            open_read_only(&place).map_err(|why| diagnose_overwritten_dir(&place, why))?;
+        let (log, states) = open_read_only(&place)
+            .map_err(|why| OpenFailure::Log(diagnose_overwritten_dir(&place, why)))?;
         let engines = Engines { log: log.clone(), states: states.clone() };
 
         let clock = Arc::new(SystemClock);
         let limits = etcd_limits(&api);
-        let running = start_with_limits(engines, clock, Arc::new(peers.clone()), options, limits)
-            .map_err(|why| diagnose_overwritten_dir(&place, why.report(&place)))?;
+        let started = start_with_limits(engines, clock, Arc::new(peers.clone()), options, limits);
+        let running = started.map_err(|why| {
+            let report = diagnose_overwritten_dir(&place, why.report(&place));
+            if log.has_failed_to_resume() { OpenFailure::Log(report) } else { report.into() }
+        })?;
 
         // These steps change files, so they wait until the member has passed all checks.
         marker::ensure_marker(&place);
@@ -454,5 +458,21 @@ mod tests {
         let peers = transport(None, None).unwrap();
         let opened = Member::open(folder.path(), &options(), api::Options::default(), peers);
         assert!(opened.is_err() && !half_made.exists());
+    }
+
+    #[test]
+    fn a_failure_says_whether_it_lies_in_the_log() {
+        for engine in [LOG, STATE] {
+            let folder = tempfile::tempdir().unwrap();
+            create(folder.path(), &Origin::alone("a", vec!["http://a:1".into()], "t")).unwrap();
+            // The engine can still be read, but not opened for writing.
+            let obstacle = folder.path().join(MEMBER).join(engine).join("LOCK");
+            fs::remove_file(&obstacle).and_then(|()| fs::create_dir(&obstacle)).unwrap();
+
+            let peers = transport(None, None).unwrap();
+            let opened = Member::open(folder.path(), &options(), api::Options::default(), peers);
+            let failure = opened.err().unwrap();
+            assert_eq!(matches!(failure, OpenFailure::Log(_)), engine == LOG, "{failure:?}");
+        }
     }
 }

@@ -40,7 +40,7 @@ pub use claim::{LostMember, claim};
 pub use files::{Damage, KnownPeers, RepairRecord};
 pub use leaving::WITNESS_QUERY;
 pub use procedure::{due, on_crash, on_outdated, open};
-pub use repairer::{PanicReaction, REPAIRS_MAX, RepairError, Repairer, Waiter};
+pub use repairer::{OpenFailure, PanicReaction, REPAIRS_MAX, RepairError, Repairer, Waiter};
 pub use running::{attach, run};
 pub use setup::{Repair, Setup};
 

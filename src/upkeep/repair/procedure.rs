@@ -9,7 +9,7 @@ use super::called::{self, on_old_cluster_call};
 use super::claim::{LostMember, claim};
 use super::files::{Damage, PendingRepair};
 use super::leaving::{await_turn_to_close, withdraw_repair_claim};
-use super::repairer::{FailedRepair, RepairError, Repairer};
+use super::repairer::{FailedRepair, OpenFailure, RepairError, Repairer};
 use super::running::is_successor_without_store;
 use super::setup::Repair;
 use super::sources::StoreFetcher;
@@ -84,7 +84,7 @@ fn repair_due_report(damage: &str) -> Report {
 pub async fn open<M: AsRef<Replica> + Send + 'static>(
     repairer: &Repairer,
     network: &dyn Network,
-    open: impl Fn() -> Result<M, Report> + Send + Sync + 'static,
+    open: impl Fn() -> Result<M, OpenFailure> + Send + Sync + 'static,
 ) -> Result<M, Report> {
     let host = repairer.host();
     let setup = repairer.setup();
@@ -112,7 +112,7 @@ pub async fn open<M: AsRef<Replica> + Send + 'static>(
             Some(pending) => (damaged(&pending.damage.text), pending),
             None => {
                 let open = Arc::clone(&open);
-                let refusal = match repairer.blocking(move || open()).await {
+                let refusal = match repairer.open_blocking(move || open()).await {
                     Ok(member) => {
                         on_member_opened(repairer, network, member.as_ref());
                         return Ok(member);
@@ -129,10 +129,14 @@ pub async fn open<M: AsRef<Replica> + Send + 'static>(
                 }
 
                 match diagnose_open_failure(repairer, &refusal).await {
-                    Ok(Some(damage)) => (refusal, PendingRepair { damage, generation: None }),
-                    Ok(None) => return Err(refusal),
+                    Ok(Some(damage)) => {
+                        (refusal.into(), PendingRepair { damage, generation: None })
+                    }
+                    Ok(None) => return Err(refusal.into()),
                     Err(why) => {
-                        return Err(RepairError::Because(why.to_owned()).into_report(refusal));
+                        return Err(
+                            RepairError::Because(why.to_owned()).into_report(refusal.into())
+                        );
                     }
                 }
             }
@@ -167,8 +171,9 @@ pub async fn open<M: AsRef<Replica> + Send + 'static>(
 /// error is the reason why this member cannot repair it.
 async fn diagnose_open_failure(
     repairer: &Repairer,
-    refusal: &Report,
+    failure: &OpenFailure,
 ) -> Result<Option<Damage>, &'static str> {
+    let (OpenFailure::Log(refusal) | OpenFailure::Other(refusal)) = failure;
     if !refusal.is_damage() {
         return Ok(None);
     }
@@ -180,12 +185,9 @@ async fn diagnose_open_failure(
     }
 
     let host = Arc::clone(repairer.host());
-
-    // An error that names the log's directory comes from the log, whatever the inspection finds.
-    let names_log = text.contains(&*host.path(MemberPath::Log).to_string_lossy());
     let fault = match repairer.blocking(move || Ok(diagnose(&host.inspect()?))).await {
         // The log is readable but not writable: a new store would not help.
-        Ok(Fault::Store) if names_log => return Ok(None),
+        Ok(Fault::Store) if matches!(failure, OpenFailure::Log(_)) => return Ok(None),
         Ok(fault) => fault,
         Err(report) if report.is_damage() => Fault::Log,
         Err(_) => return Ok(None),

@@ -100,6 +100,28 @@ impl From<Report> for RepairError {
     }
 }
 
+/// The reason why a member has failed to open, and whether that lies in its raft log.
+#[derive(Debug)]
+pub enum OpenFailure {
+    /// The raft log could not be read, or could not be made writable.
+    Log(Report),
+    /// Any other step has failed. Only an inspection shows whether the log is intact.
+    Other(Report),
+}
+
+impl From<Report> for OpenFailure {
+    fn from(report: Report) -> OpenFailure {
+        OpenFailure::Other(report)
+    }
+}
+
+impl From<OpenFailure> for Report {
+    fn from(failure: OpenFailure) -> Report {
+        let (OpenFailure::Log(report) | OpenFailure::Other(report)) = failure;
+        report
+    }
+}
+
 impl RepairError {
     /// Returns the final startup error, given `refusal`, the error with which opening failed.
     pub(super) fn into_report(self, refusal: Report) -> Report {
@@ -239,13 +261,24 @@ impl Repairer {
         &self,
         work: impl FnOnce() -> Result<T, Report> + Send + 'static,
     ) -> Result<T, Report> {
+        Ok(self.open_blocking(move || Ok(work()?)).await?)
+    }
+
+    /// Runs work like [`Repairer::blocking`], and keeps whether its failure lies in the raft log.
+    pub(super) async fn open_blocking<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> Result<T, OpenFailure> + Send + 'static,
+    ) -> Result<T, OpenFailure> {
         self.0.is_opening.store(true, Ordering::SeqCst);
         let done = self.host().run_blocking(work).await;
         self.0.is_opening.store(false, Ordering::SeqCst);
         done.unwrap_or_else(|panic| {
             let failed = Kind::STORE.report("the store cannot be opened", "check the log");
-            let is_damage = self.classify_data_loss(&panic).is_some();
-            Err(if is_damage { damaged(panic.text) } else { failed.because(panic.text) })
+            Err(match self.classify_data_loss(&panic) {
+                Some(Fault::Log) => OpenFailure::Log(damaged(panic.text)),
+                Some(Fault::Store) => OpenFailure::Other(damaged(panic.text)),
+                None => OpenFailure::Other(failed.because(panic.text)),
+            })
         })
     }
 

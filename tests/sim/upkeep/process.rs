@@ -194,7 +194,7 @@ async fn run(
         let parts = replica::open(machine.inspect()?, machine.clock.clone(), &options);
         parts
             .map(|it| Opened(it.into()))
-            .map_err(|why| why.report(&machine.path(MemberPath::Member)))
+            .map_err(|why| why.report(&machine.path(MemberPath::Member)).into())
     };
     let set = port.beacon.statefulset.get();
     let opening = async {

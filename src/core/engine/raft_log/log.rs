@@ -48,6 +48,8 @@ pub struct RaftLog {
     pub(super) stub: Mutex<()>,
     /// False while the log is open read-only for the checks at startup, and so accepts no write.
     pub(super) is_resumed: AtomicBool,
+    /// Whether the log has passed the checks at startup, and then could not be made writable.
+    pub(super) has_failed_to_resume: AtomicBool,
     /// Whether the log was opened without entries. Its move to segments is then not reported.
     pub(super) is_new: bool,
     pub(super) failure: FirstFailure,
@@ -70,6 +72,12 @@ pub(super) struct ReplacedBackend<'a> {
 }
 
 impl RaftLog {
+    /// Returns whether [`Engine::resume`] has failed. The error of the startup is then the log's.
+    #[doc(hidden)]
+    pub fn has_failed_to_resume(&self) -> bool {
+        self.has_failed_to_resume.load(Ordering::Relaxed)
+    }
+
     fn unwrap_or_fail<T>(&self, outcome: io::Result<T>) -> T {
         outcome.unwrap_or_else(|why| {
             self.failure.classify_and_panic(
@@ -347,7 +355,10 @@ impl Engine for RaftLog {
             self.write_synced(batch);
             return Ok(());
         }
-        self.make_writable(batch)
+
+        let resumed = self.make_writable(batch);
+        self.has_failed_to_resume.store(resumed.is_err(), Ordering::Relaxed);
+        resumed
     }
 
     fn can_upgrade(&self) -> bool {

@@ -129,6 +129,7 @@ impl RaftLog {
             is_new: matches!(&backend, LogBackend::Rocks(rocks) if !has_entries(rocks)),
             backend: RwLock::new(backend),
             is_resumed: AtomicBool::new(false),
+            has_failed_to_resume: AtomicBool::new(false),
             failure: FirstFailure::default(),
             lock,
         }

@@ -24,7 +24,9 @@ use kat_core::tasks::spawn_blocking;
 use kat_proto::etcdserverpb as pb;
 use kat_proto::units::duration;
 use kat_upkeep::WaitReason;
-use kat_upkeep::repair::{self, PanicReaction, REPAIRS_MAX, RepairRecord, Repairer, Setup};
+use kat_upkeep::repair::{
+    self, OpenFailure, PanicReaction, REPAIRS_MAX, RepairRecord, Repairer, Setup,
+};
 use kat_upkeep::succession::is_joining;
 use kat_wire::api::Transport;
 
@@ -81,7 +83,7 @@ impl Repairs {
         &self,
         sockets: Sockets<'_>,
         transport: &Transport,
-        open: impl Fn() -> Result<Member, Report> + Send + Sync + 'static,
+        open: impl Fn() -> Result<Member, OpenFailure> + Send + Sync + 'static,
     ) -> Result<Member, Report> {
         // The repair closes the member in the middle of `repair::open`, so the standby server gets
         // a chance to start after every poll.
