@@ -115,7 +115,7 @@ pub const NO_SPACE_TO_DEFRAGMENT: Refusal = Refusal(
 pub const TOO_DAMAGED_TO_DEFRAGMENT: Refusal =
     Refusal(Code::DataLoss, "the store is damaged, and is not defragmented: run kat-agent scrub");
 /// The member does not serve clients yet and has executed nothing, so the client may try another
-/// member. The client library `kat_state` recognizes this message.
+/// member. The message must begin with [`kat_proto::phrases::NOT_SERVING_YET`].
 pub const NOT_SERVING_YET: Refusal =
     Refusal(Code::Unavailable, "the member serves no clients yet; its log says what it waits for");
 pub const NO_LINKS: Refusal = Refusal(

@@ -7,6 +7,7 @@ pub mod endpoint;
 mod generated;
 pub mod ids;
 pub mod paths;
+pub mod phrases;
 pub mod report;
 pub mod small_file;
 pub mod units;

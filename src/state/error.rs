@@ -3,12 +3,16 @@
 //! etcd's error messages are more specific than its gRPC codes, and its clients compare the
 //! message. This file does so too, and uses the code only for an unknown message. Deliberately not
 //! here: exit codes, which the agent defines.
+//!
+//! The variants of [`Error`] can gain no field, because releases have exported them. So the finer
+//! distinctions are marks in their texts, which only this file reads.
 
 use thiserror::Error;
 use tonic::{Code, ConnectError, Status};
 
 use kat_net::tls::CERTIFICATE_REFUSED;
 use kat_proto::ids::Revision;
+use kat_proto::phrases;
 use kat_proto::report::causes;
 
 pub(crate) const LEASE_NOT_FOUND_MESSAGE: &str = "etcdserver: requested lease not found";
@@ -161,6 +165,11 @@ impl Error {
             if what.starts_with(SESSION_ENDED_PREFIX) || what.ends_with(LEASE_NOT_FOUND_MESSAGE))
     }
 
+    /// Returns whether a read has named a revision that the store has not reached.
+    pub(crate) fn is_future_revision(&self) -> bool {
+        matches!(self, Error::Misuse { what } if what.ends_with("future revision"))
+    }
+
     pub(crate) fn is_certificate_refused(&self) -> bool {
         matches!(self, Error::Unavailable { detail, .. } if detail.ends_with(CERTIFICATE_REFUSED))
     }
@@ -305,13 +314,15 @@ fn classify_message(text: &str) -> Option<ErrorClass> {
         | "context deadline exceeded" => ErrorClass::Unavailable(TimedOut, true),
         "server stopped" => ErrorClass::Unavailable(Unreachable, true),
         "rpc not supported for learner" => ErrorClass::Unavailable(Unreachable, false),
-        _ if text.starts_with("the member serves no clients yet") => {
+        _ if text.starts_with(phrases::NOT_SERVING_YET) => {
             ErrorClass::Unavailable(Unreachable, false)
         }
         "request is too large" | "mvcc: watcher range is empty" => ErrorClass::Misuse,
         _ if text.starts_with("grpc: received message larger than max") => ErrorClass::Misuse,
-        _ if text.starts_with("kat: prefix quota exceeded") => ErrorClass::Operator(Fault::NoSpace),
-        _ if text.contains("for the member's memory limit") => ErrorClass::Misuse,
+        _ if text.starts_with(phrases::PREFIX_QUOTA_EXCEEDED) => {
+            ErrorClass::Operator(Fault::NoSpace)
+        }
+        _ if text.contains(phrases::FOR_MEMORY_LIMIT) => ErrorClass::Misuse,
         _ => return None,
     })
 }

@@ -79,9 +79,7 @@ impl Pages {
             match connection.send_read(&doing, call).await {
                 Err(Error::Compacted { .. }) => return Err(gone),
                 // The cluster's revision has fallen below the list's, so the list must begin anew.
-                Err(Error::Misuse { what }) if what.ends_with("future revision") => {
-                    return Err(gone);
-                }
+                Err(error) if error.is_future_revision() => return Err(gone),
                 // The link may be slow, or the values much larger than those of the page before.
                 Err(Error::Unavailable { why: Obstacle::TimedOut, .. }) if may_shrink() => {
                     self.keys_max = count.div_ceil(16);

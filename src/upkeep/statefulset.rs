@@ -31,10 +31,13 @@ pub trait Kubernetes: Send + Sync {
 /// membership.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum KubernetesError {
-    /// The API does not answer, or refuses with the HTTP status that starts the text. This may be
-    /// temporary.
+    /// The API does not answer, or fails. This may be temporary.
     #[error("{0}")]
     Silent(String),
+    /// The API has refused the pod's account, as it does after `helm uninstall`. This may be
+    /// temporary too.
+    #[error("{0}")]
+    Denied(String),
     /// The StatefulSet is deleted, or is of a kind that the members cannot follow.
     #[error("{0}")]
     Gone(String),
@@ -66,13 +69,6 @@ impl WaitReason {
     /// Creates a reason for waiting, with `hint` as the advice for the operator.
     pub fn new(reason: impl Into<String>, hint: impl Into<String>) -> WaitReason {
         WaitReason { reason: reason.into(), hint: hint.into() }
-    }
-}
-
-impl KubernetesError {
-    /// Tells whether the API has refused the pod's account, as it does after `helm uninstall`.
-    pub(crate) fn is_access_denied(&self) -> bool {
-        matches!(self, Self::Silent(why) if why.starts_with("401") || why.starts_with("403"))
     }
 }
 

@@ -12,6 +12,7 @@ use tonic::{Code, Status};
 use super::probe::EndpointProbe;
 use kat_core::refusals::NOT_FOR_LEARNER;
 use kat_proto::etcdserverpb::{MemberListRequest, MemberListResponse};
+use kat_proto::phrases;
 use kat_server::errors::{Kind, Report};
 use kat_wire::api::ClientTls;
 use kat_wire::net::connection::{
@@ -263,7 +264,7 @@ fn is_member_error(why: &Status) -> bool {
 
 /// Whether the endpoint has sent a plain HTTP error response instead of a gRPC response.
 fn is_not_grpc(why: &Status) -> bool {
-    why.message().starts_with("this is the peer port")
+    why.message().starts_with(phrases::PEER_PORT)
         || why.code() == Code::Internal
             && why.message().contains("while receiving response with status")
 }

@@ -282,9 +282,7 @@ fn read_locked_wal_files(
 /// Returns the error for a WAL that cannot be read. If the intact files after the damage reach back
 /// to a snapshot, the member needs no older files, and the error advises to move those aside.
 fn unreadable_wal_error(files: &MigrationPaths, paths: &[PathBuf], why: TakeoverError) -> Report {
-    let text = why.to_string();
-    // The error names the damaged file only in its text.
-    let damaged = paths.iter().position(|path| text.contains(&path.display().to_string()));
+    let TakeoverError::DamagedFile { position, .. } = why else { return takeover_refusal(why) };
 
     let is_enough = |first: &usize| {
         let Some(begin) = paths.get(*first).and_then(|path| wal_file_first_index(path)) else {
@@ -295,7 +293,7 @@ fn unreadable_wal_error(files: &MigrationPaths, paths: &[PathBuf], why: Takeover
     };
 
     // A gap between two files shows in the later one.
-    let mut candidates = damaged.into_iter().flat_map(|at| [at, at + 1]).filter(|at| *at > 0);
+    let mut candidates = [position, position + 1].into_iter().filter(|at| *at > 0);
     let Some(first) = candidates.find(is_enough) else { return takeover_refusal(why) };
 
     let fix = format!(
@@ -380,7 +378,7 @@ fn read_snap_membership(
 /// Returns the error that refuses a takeover, with the advice for `why`.
 pub(super) fn takeover_refusal(why: TakeoverError) -> Report {
     let fix = match why {
-        TakeoverError::Damaged(_) => DAMAGED_FILES_HINT,
+        TakeoverError::Damaged(_) | TakeoverError::DamagedFile { .. } => DAMAGED_FILES_HINT,
         TakeoverError::V2Data => {
             "nothing was changed. Move the keys of the v2 API to v3 and delete them, and let etcd \
              write a snapshot (--snapshot-count)"

@@ -40,11 +40,11 @@ pub async fn await_stop(
     loop {
         // While the API is silent, the last known size applies.
         let answer = set.size().await;
-        let is_denied = answer.as_ref().is_err_and(KubernetesError::is_access_denied);
+        let is_denied = matches!(answer, Err(KubernetesError::Denied(_)));
         let size = match answer {
             Ok(0) | Err(KubernetesError::Gone(_)) => return,
             Ok(size) => Some(size),
-            Err(KubernetesError::Silent(_)) => last,
+            Err(KubernetesError::Silent(_) | KubernetesError::Denied(_)) => last,
         };
 
         let waited = clock.now() - began;

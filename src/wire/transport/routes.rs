@@ -37,6 +37,7 @@ use crate::net::version::ETCD_VERSION;
 use kat_core::refusals;
 use kat_core::replica::Identity;
 use kat_core::store::FORMAT;
+use kat_proto::phrases::PEER_PORT;
 
 /// The size limit of a HashKV request.
 const HASH_KV_REQUEST_BYTES_MAX: usize = 4 << 10;
@@ -158,9 +159,11 @@ async fn serve_unknown_path(State(transport): State<Transport>, headers: HeaderM
     }
 
     let text =
-        "this is the peer port, which serves no clients, unlike that of etcd 3.5: use a client URL";
+        format!("{PEER_PORT}, which serves no clients, unlike that of etcd 3.5: use a client URL");
     if let Ok(local) = transport.local_member() {
-        local.refusals.log_rejection(&PeerError::new(StatusCode::NOT_FOUND, text), &headers);
+        local
+            .refusals
+            .log_rejection(&PeerError(StatusCode::NOT_FOUND, text.clone().into()), &headers);
     }
     tonic::Status::failed_precondition(text).into_http()
 }

@@ -77,7 +77,9 @@ impl<F: Read + Seek> EtcdLog<F> {
             let read = reader
                 .visit_records(&mut file, is_last, |offset, record| log.add_record(offset, record));
             read.map_err(|why| match why {
-                TakeoverError::Damaged(why) => damaged_wal_error(format!("{name}: {why}")),
+                TakeoverError::Damaged(why) => {
+                    TakeoverError::DamagedFile { position: log.files.len(), name, why }
+                }
                 other => other,
             })?;
             log.files.push(file);

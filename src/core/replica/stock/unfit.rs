@@ -10,6 +10,9 @@ use kat_proto::ids::MemberId;
 pub enum TakeoverError {
     #[error("etcd's WAL is damaged: {0}")]
     Damaged(String),
+    /// One file of the WAL is damaged. `position` is its place among the files that were read.
+    #[error("etcd's WAL is damaged: {name}: {why}")]
+    DamagedFile { position: usize, name: String, why: String },
     #[error("the member has v2 data, which kat does not serve")]
     V2Data,
     #[error("cannot read entry {0} of etcd's WAL: {1}")]

@@ -20,6 +20,7 @@ use crate::store::view::{SharedStore, StoreState};
 use kat_proto::etcdserverpb::request_op::Request as Op;
 use kat_proto::etcdserverpb::{PutRequest, TxnRequest};
 use kat_proto::mvccpb::KeyValue;
+use kat_proto::phrases::PREFIX_QUOTA_EXCEEDED;
 use kat_proto::units::size;
 
 /// The hint in an `auto` quota's error. The remedy depends on whether history or live keys fill the
@@ -67,7 +68,7 @@ impl fmt::Display for OverQuota {
         let QuotaState { prefix, live, quota, is_auto, is_frozen } = &self.state;
         let live = size(*live);
         let quota = size(*quota);
-        write!(formatter, "kat: prefix quota exceeded: {} ", key_text(prefix))?;
+        write!(formatter, "{PREFIX_QUOTA_EXCEEDED}: {} ", key_text(prefix))?;
 
         match (is_auto, is_frozen) {
             (false, _) if self.growth > self.state.hard_limit_bytes() => write!(

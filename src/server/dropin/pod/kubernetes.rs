@@ -147,7 +147,7 @@ impl Kubernetes for KubernetesClient {
                     let text = "this pod may not read a claim, so a new cluster ignores its volume";
                     tracing::warn!(claim, "{text}");
                 }),
-                _ => return Err(KubernetesError::Silent(describe_api_error(status, &body))),
+                _ => return Err(temporary_api_error(status, &body)),
             }
         }
         Ok(None)
@@ -175,7 +175,7 @@ fn parse_stateful_set(
     let replicas = spec["replicas"].as_u64().and_then(|replicas| replicas.try_into().ok());
     let (StatusCode::OK, Some(replicas), Some(uid)) = (status, replicas, metadata["uid"].as_str())
     else {
-        return Err(KubernetesError::Silent(describe_api_error(status, body)));
+        return Err(temporary_api_error(status, body));
     };
     if !metadata["deletionTimestamp"].is_null() {
         return Err(KubernetesError::Gone("it is being deleted".to_owned()));
@@ -188,6 +188,15 @@ fn parse_stateful_set(
     let claims =
         templates.filter_map(|claim| claim["metadata"]["name"].as_str()).map(str::to_owned);
     Ok(StatefulSetSpec { replicas, uid: uid.to_owned(), claims: claims.collect() })
+}
+
+/// Returns the error for a response that is neither the object nor proof of its deletion.
+fn temporary_api_error(status: StatusCode, body: &Value) -> KubernetesError {
+    let text = describe_api_error(status, body);
+    match status {
+        StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => KubernetesError::Denied(text),
+        _ => KubernetesError::Silent(text),
+    }
 }
 
 fn describe_api_error(status: StatusCode, body: &Value) -> String {
@@ -240,9 +249,12 @@ mod tests {
             changed("spec", "replicas", json!(-1)),
             parse_stateful_set(StatusCode::OK, &Value::Null),
             parse_stateful_set(StatusCode::TOO_MANY_REQUESTS, &set),
-            parse_stateful_set(StatusCode::FORBIDDEN, &Value::Null),
         ] {
             assert!(matches!(silent, Err(KubernetesError::Silent(_))), "{silent:?}");
+        }
+        for status in [StatusCode::UNAUTHORIZED, StatusCode::FORBIDDEN] {
+            let denied = parse_stateful_set(status, &Value::Null);
+            assert!(matches!(denied, Err(KubernetesError::Denied(_))), "{denied:?}");
         }
         for gone in [
             changed("metadata", "deletionTimestamp", json!("2026-01-01T00:00:00Z")),

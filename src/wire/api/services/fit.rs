@@ -12,6 +12,7 @@ use crate::api::memory::pool::{MemoryCategory, MemoryPool};
 use crate::api::memory::unsent::UnsentBytes;
 use kat_core::budget;
 use kat_core::store::Cost;
+use kat_proto::phrases::FOR_MEMORY_LIMIT;
 use kat_proto::units::size;
 
 /// How long a large request waits for other calls to free their memory.
@@ -103,7 +104,7 @@ pub(crate) fn refuse_oversized_write(cost: Cost, room: usize) -> Status {
     let (what, verb) = if is_deletion { ("deletion", "delete") } else { ("txn", "write") };
     let limit = size(budget::limit().unwrap_or(0));
     Status::resource_exhausted(format!(
-        "etcdserver: the {what} is too large for the member's memory limit of {limit}: \
+        "etcdserver: the {what} is too large {FOR_MEMORY_LIMIT} of {limit}: \
          {verb} at most {keys} keys in one request"
     ))
 }

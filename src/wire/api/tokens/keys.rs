@@ -109,25 +109,25 @@ fn first_pem_block(file: &[u8]) -> Result<Vec<u8>, BadKeys> {
 /// Reads a public and a private PEM key file, of which one may be empty, and checks that the keys
 /// match. `half` derives the public key from the private key. Without a private key, tokens can
 /// only be verified.
-fn read_key_pair<Private, Public: PartialEq>(
+fn read_key_pair<Private, Public: PartialEq, E: From<BadKeys>>(
     public: &[u8],
     private: &[u8],
-    read_public: impl FnOnce(&[u8]) -> Result<Public, BadKeys>,
-    read_private: impl FnOnce(&[u8]) -> Result<Private, BadKeys>,
+    read_public: impl FnOnce(&[u8]) -> Result<Public, E>,
+    read_private: impl FnOnce(&[u8]) -> Result<Private, E>,
     half: impl FnOnce(&Private) -> Public,
-) -> Result<(Public, Option<Private>), BadKeys> {
+) -> Result<(Public, Option<Private>), E> {
     let private =
         if private.is_empty() { None } else { Some(read_private(&first_pem_block(private)?)?) };
     let public =
         if public.is_empty() { None } else { Some(read_public(&first_pem_block(public)?)?) };
 
     match (public, private) {
-        (None, None) => Err(missing_key_error()),
+        (None, None) => Err(missing_key_error().into()),
         (Some(public), None) => Ok((public, None)),
         (public, Some(private)) => {
             let own = half(&private);
             if public.is_some_and(|public| public != own) {
-                return Err(bad_keys_error("auth: public and private keys don't match"));
+                return Err(bad_keys_error("auth: public and private keys don't match").into());
             }
             Ok((own, Some(private)))
         }
@@ -240,20 +240,19 @@ macro_rules! curve {
                 let read_public = |der: &[u8]| {
                     // The file may hold a certificate instead of a bare key.
                     let spki = certified_key(der).unwrap_or_else(|| der.to_owned());
-                    PublicKey::from_public_key_der(&spki)
-                        .map_err(|_other| bad_keys_error(WRONG_CURVE_ERROR))
+                    PublicKey::from_public_key_der(&spki).map_err(|_other| CurveError::OtherCurve)
                 };
                 let read_private = |der: &[u8]| {
                     let key = SecretKey::from_sec1_der(der).ok();
                     key.or_else(|| SecretKey::from_pkcs8_der(der).ok())
-                        .ok_or_else(|| bad_keys_error(WRONG_CURVE_ERROR))
+                        .ok_or(CurveError::OtherCurve)
                 };
 
                 let half = SecretKey::public_key;
                 match read_key_pair(public, private, read_public, read_private, half) {
                     // The caller then tries the next curve.
-                    Err(BadKeys(why)) if why == WRONG_CURVE_ERROR => None,
-                    Err(why) => Some(Err(why)),
+                    Err(CurveError::OtherCurve) => None,
+                    Err(CurveError::Bad(why)) => Some(Err(why)),
                     // As in etcd, this is an error only when a token is signed.
                     Ok((_, private)) if method != $method => {
                         Some(Ok(wrong_curve_keys(private.is_some())))
@@ -274,7 +273,19 @@ curve!(p256, smallest, "ES256");
 curve!(p384, middle, "ES384");
 curve!(p521, largest, "ES512");
 
-const WRONG_CURVE_ERROR: &str = "another curve";
+/// The reason why ECDSA keys cannot be read as those of one curve.
+enum CurveError {
+    /// The keys may be of another curve.
+    OtherCurve,
+    /// The keys are unusable with any curve.
+    Bad(BadKeys),
+}
+
+impl From<BadKeys> for CurveError {
+    fn from(why: BadKeys) -> CurveError {
+        CurveError::Bad(why)
+    }
+}
 
 /// Returns the keys for a curve that does not match the signing method: they neither sign nor
 /// verify.
