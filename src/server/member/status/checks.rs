@@ -25,6 +25,8 @@ pub const ELECTION_MAX: u64 = 5;
 
 /// The prefix that the HTTP client puts before the cause of a failed connection.
 const CONNECT_ERROR_PREFIX: &str = "client error (Connect): ";
+/// The words before the host in the error text of a failed name lookup.
+const DIAL_ERROR_PREFIX: &str = "dial tcp ";
 /// Words that identify the error text of a failed TLS handshake.
 const TLS_ERROR_KEYWORDS: [&str; 4] = ["certificate", "handshake", "fatal alert", "tls"];
 
@@ -130,6 +132,8 @@ impl From<io::Error> for PeerUnreachable {
             ErrorKind::Unsupported => Fault::OtherCluster,
             ErrorKind::ConnectionRefused => Fault::Refused,
             _ if reason.contains("connection refused") => Fault::Refused,
+            // The handshake has not begun, and the host's name may have one of the keywords.
+            _ if reason.contains(DIAL_ERROR_PREFIX) => Fault::Unreachable,
             _ if TLS_ERROR_KEYWORDS.iter().any(|word| reason.contains(word)) => Fault::Untrusted,
             _ => Fault::Unreachable,
         };
@@ -214,5 +218,11 @@ mod tests {
         assert_eq!(fault(ErrorKind::TimedOut.into()), Fault::Unreachable);
         assert_eq!(fault(ErrorKind::HostUnreachable.into()), Fault::Unreachable);
         assert_eq!(fault(io::Error::other("invalid peer certificate: Expired")), Fault::Untrusted);
+    }
+
+    #[test]
+    fn a_host_named_after_tls_has_no_wrong_certificate() {
+        let lookup = "dial tcp etcd-tls-0:2380: failed to lookup address information";
+        assert_eq!(PeerUnreachable::from(io::Error::other(lookup)).fault, Fault::Unreachable);
     }
 }
