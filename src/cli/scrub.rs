@@ -104,12 +104,15 @@ async fn scrub_all_members(
 ) -> Result<(Vec<MemberScrubResult>, PingResponse), Failure> {
     let work = async {
         let (IgnoredAny, asked) = target.ask_named("ping", &(), QUERY_TIMEOUT).await?;
+
+        // A query without arguments starts nothing, and returns the time on each member's clock.
         let mut round = ClusterScrubProgress::default();
         round.record_first_answers(
             target.ask_all(QUERY, &Arguments::default(), QUERY_TIMEOUT).await?,
         );
 
-        // `since` names the members that have no result yet.
+        // `since` has that time for each member without a result. Such a member starts a scrub
+        // unless one has begun since then, so the same query starts the scrubs and polls them.
         while !round.arguments.since.is_empty() {
             // The queried member may itself be down for a repair.
             let answers = target.ask_all(QUERY, &round.arguments, QUERY_TIMEOUT).await;

@@ -375,7 +375,9 @@ impl ServingNode<'_> {
         let has_crashed = self.lifecycle.member.replica().crash_reason().is_some();
 
         let report = match end {
-            // A node that its old cluster has contacted during `init` continues as `kat-agent run`.
+            // The member has stopped for a repair before `init` was complete, as it does when the
+            // cluster of a reinstalled machine contacts it. The repair is part of the next start,
+            // and `kat-agent run` refuses a node that is not marked as initialised.
             StopReason::Failed(report)
                 if record.state == NodeState::InitInProgress && !has_crashed =>
             {

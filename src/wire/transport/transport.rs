@@ -220,6 +220,7 @@ impl Transport {
             is_listed(*id)
         });
 
+        // `relocated` has the new URLs of members that have moved.
         local.relocated.lock().retain(|id, _| is_listed(*id));
         // A metric's label is a member ID, or the one label that all unknown senders share.
         let is_named = |name: &str| {
@@ -245,8 +246,10 @@ impl Transport {
         // list.
         correspondents.retain(|(id, queue)| {
             let Some(peer) = peers.get(id) else { return true };
-            // Outside a migration from etcd, only a sender that runs kat gets such a queue.
-            if !local.replica.reader().is_compatible() {
+            // Outside a migration from etcd, only a sender that runs kat gets such a queue. So its
+            // program is known without a further request.
+            let is_migrating = local.replica.reader().is_compatible();
+            if !is_migrating {
                 peer.known.mark_as_kat();
             }
             for message in queue.disconnect_and_drain() {
