@@ -38,6 +38,7 @@ use kat_core::replica::{GENESIS, Status};
 use kat_core::store::stock::Release;
 use kat_proto::ids::{LogIndex, MemberId, Term};
 use kat_proto::kat::peer::{Message, MessageType};
+use kat_proto::phrases;
 
 /// The timeout for probing which process serves a peer URL; after it, the URL counts as unserved.
 /// It is below the five seconds after which the peer whose request awaits the probe retries.
@@ -60,14 +61,8 @@ impl Exclusion {
     pub fn reason(self) -> &'static str {
         match self {
             Exclusion::Removed => super::local::REMOVED_MEMBER_MESSAGE,
-            Exclusion::Copied => {
-                "another process runs the member, and answers at its peer URL: the refused one has \
-                 a copy of the data directory"
-            }
-            Exclusion::Outdated => {
-                "the data directory is not the last one of the member: it lacks votes or log \
-                 entries that the cluster counts on"
-            }
+            Exclusion::Copied => phrases::COPIED_MEMBER,
+            Exclusion::Outdated => phrases::OUTDATED_MEMBER,
         }
     }
 
