@@ -36,8 +36,7 @@ pub fn direct(
 
     // This returns `None` for commands that stay as they are.
     let directed = |commands: &[String]| {
-        // Commands that already have their variables begin with the subshell.
-        if !commands.first()?.starts_with("etcdctl ") {
+        if commands.is_empty() || !commands.iter().all(|command| is_plain_etcdctl(command)) {
             return None;
         }
 
@@ -69,6 +68,13 @@ pub fn direct(
             problem.fix.commands = vec![line];
         }
     }
+}
+
+/// Returns whether a command runs etcdctl and nothing else. It may come from another member, and
+/// is about to get the operator's credentials.
+fn is_plain_etcdctl(command: &str) -> bool {
+    command.starts_with("etcdctl ")
+        && command.chars().all(|it| it.is_ascii_alphanumeric() || " -/._".contains(it))
 }
 
 /// Returns whether a word of a command makes etcdctl contact every member at its advertised URL.

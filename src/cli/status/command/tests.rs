@@ -366,6 +366,19 @@ fn a_terminal_gets_whole_words_and_the_commands_on_one_line() {
 }
 
 #[test]
+fn only_a_plain_command_of_etcdctl_gets_the_credentials() {
+    let mut status = of(vec![with("a", |it| it.store_bytes = 1_700_000_000)]);
+    status.endpoints = vec![("http://a:1".to_owned(), "a".to_owned())];
+    for (command, is_directed) in
+        [("etcdctl defrag", true), ("etcdctl member remove $(id)", false), ("env", false)]
+    {
+        status.problems[0].fix.commands = vec![command.to_owned()];
+        direct_fixes(&mut status, &[], &|_| None);
+        assert_eq!(cluster(&status).contains("(export "), is_directed, "{command}");
+    }
+}
+
+#[test]
 fn the_commands_leave_out_a_member_that_is_behind() {
     let mut status = of(vec![with("a", |it| it.store_bytes = 1_700_000_000), voter("b")]);
     status.endpoints = ["a", "b"].map(|id| (format!("http://{id}:1"), id.to_owned())).into();
