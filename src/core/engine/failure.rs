@@ -161,6 +161,11 @@ mod tests {
             ("Too many open files", false, Cause::NoDescriptor),
             ("checksum mismatch", true, Cause::Damaged(path.to_owned())),
             ("IO error: While pread offset 0", false, Cause::Unreadable(path.to_owned())),
+            (
+                "While pread offset 0: 1.sst: Transport endpoint is not connected",
+                false,
+                Cause::Disk,
+            ),
             ("While fsync: /spread/1.sst: Read-only file system", false, Cause::Disk),
         ] {
             let raised =

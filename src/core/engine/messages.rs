@@ -1,7 +1,7 @@
 //! Classifies the error messages of RocksDB, which reports every failed system call as `IOError`.
 //!
-//! Only the message has the system's error, in the words of `strerror`. Rust prints the errors of
-//! the log's segments in the same words. No other file looks into such a message.
+//! Only the message has the system's error, in the words of glibc's `strerror`. Rust prints the
+//! errors of the log's segments in the same words. No other file looks into such a message.
 
 use super::Damage;
 
@@ -33,8 +33,7 @@ const SYSTEM_ERRORS: [(&str, SystemError); 14] = [
     ("Transport endpoint is not connected", SystemError::Unfit),
     ("Cannot allocate memory", SystemError::Unfit),
     ("No space left", SystemError::DiskFull),
-    // glibc says "Disk quota exceeded", and musl "Quota exceeded".
-    ("uota exceeded", SystemError::DiskFull),
+    ("Disk quota exceeded", SystemError::DiskFull),
     ("Permission denied", SystemError::Denied),
     ("Too many open files", SystemError::NoDescriptor),
     ("No such file", SystemError::Missing),
@@ -48,14 +47,20 @@ impl SystemError {
     }
 }
 
-/// Returns whether the failed call was a read of one of RocksDB's files.
+/// Returns whether one of RocksDB's files is unreadable on a file system that works.
 pub(super) fn is_failed_read(message: &str) -> bool {
-    message.contains("While pread")
+    message.contains("While pread") && !is_file_system_unfit(message)
 }
 
 /// Returns whether RocksDB has found its lock held, by this process or another.
 pub(super) fn is_failed_lock(message: &str) -> bool {
-    message.contains("While lock file") || message.contains("lock hold by current process")
+    (message.contains("While lock file") && !is_file_system_unfit(message))
+        || message.contains("lock hold by current process")
+}
+
+/// Returns whether the file system is to blame. RocksDB names the call whatever its error was.
+fn is_file_system_unfit(message: &str) -> bool {
+    SystemError::named_in(message) == Some(SystemError::Unfit)
 }
 
 /// Returns whether a message is that of a [`Damage::Locked`]. `UnusableMember` carries only the
@@ -84,6 +89,13 @@ mod tests {
     use rustix::io::Errno;
 
     use super::*;
+
+    #[test]
+    fn a_file_system_without_locks_has_no_lock_holder() {
+        let message = |number| format!("While lock file: LOCK: {}", io::Error::from(number));
+        assert!(is_failed_lock(&message(Errno::AGAIN)));
+        assert!(!is_failed_lock(&message(Errno::NOLCK)));
+    }
 
     #[test]
     fn the_words_are_those_of_this_system() {
