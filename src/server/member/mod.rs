@@ -119,6 +119,7 @@ pub use snapshots::cannot_catch_up;
 pub(super) use staging::create_member_in_place;
 pub(super) use stock::{refuse_beside_migrated_member, refuse_orphaned_wal};
 pub(super) use stopped::read_members;
+pub(crate) use stopped::with_engines_beside_etcd;
 pub use stopped::{StoppedMember, catch, with_engines};
 
 // The names that release 0.5.0 has for these types.

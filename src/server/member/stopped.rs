@@ -93,7 +93,16 @@ pub fn with_engines<T>(
 ) -> Result<T, Report> {
     let place = data_dir.join(MEMBER);
     check_member_files(&place)?;
-    let place = fs::canonicalize(&place).map_err(|why| disk("read", &place, &why))?;
+    with_engines_beside_etcd(&place, work)
+}
+
+/// Runs `work` like [`with_engines`], for the member directory `place`. That must have a raft log,
+/// and may have files of stock etcd too.
+pub(crate) fn with_engines_beside_etcd<T>(
+    place: &Path,
+    work: impl FnOnce(&Engines) -> Result<T, Report>,
+) -> Result<T, Report> {
+    let place = fs::canonicalize(place).map_err(|why| disk("read", place, &why))?;
     let copy = copy_engines_to_temp(&place, &[LOG, STATE])
         .map_err(|why| disk("copy files of", &place, &why))?;
 

@@ -21,11 +21,11 @@ use crate::errors::{Failure, Kind, Report, damaged, disk};
 use crate::member::repair::{PEERS, RECORD, SCRUB_RESULT_FILE};
 use crate::member::{
     ETCD_WAL_DIR, LOCK, LOG, Lock, REVISION_TIMES, STATE, marker, refuse_node, wal_files,
-    with_engines,
+    with_engines, with_engines_beside_etcd,
 };
 use kat_core::engine::{pinned, synced};
-use kat_core::replica::Identity;
 use kat_core::replica::stock::{EtcdExport, NoWayBack};
+use kat_core::replica::{Engines, Identity};
 use kat_proto::ids::LogIndex;
 
 /// The name of the first file of a WAL: its sequence number, and the index that it begins with.
@@ -83,7 +83,7 @@ pub fn back(data_dir: &Path, wal_dir: Option<&Path>) -> Result<Option<RevertedMe
     // This refuses a directory with both stores, so `snap/db` can only appear by the exchange.
     if !files.has_etcd_database() || files.exists(LOG) {
         let converted =
-            with_export(&files.member_dir, |member| convert_to_etcd_format(&files, member));
+            with_engines(data_dir, |engines| convert_to_etcd_format(&files, &export(engines)?));
         // This discards etcd's files after a failure, and kat's after a success.
         let resumed = recover_interrupted_revert(&files);
         returned = Some(converted?);
@@ -227,14 +227,17 @@ fn refuse_foreign_wal(files: &MigrationPaths) -> Result<(), Report> {
     if owner == own { Ok(()) } else { Err(foreign_wal_error(&files.wal_dir)) }
 }
 
-/// Runs `work` on the export of a temporary copy of the member.
+/// Runs `work` on the export of a temporary copy of the member. The member directory may still have
+/// the WAL of an interrupted run or takeover, which is what the callers examine.
 fn with_export<T>(
     member_dir: &Path,
     work: impl FnOnce(&EtcdExport) -> Result<T, Report>,
 ) -> Result<T, Report> {
-    with_engines(member_dir.parent().unwrap_or(member_dir), |engines| {
-        work(&EtcdExport::new(engines).map_err(|why| cannot_revert_error(&why))?)
-    })
+    with_engines_beside_etcd(member_dir, |engines| work(&export(engines)?))
+}
+
+fn export(engines: &Engines) -> Result<EtcdExport, Report> {
+    EtcdExport::new(engines).map_err(|why| cannot_revert_error(&why))
 }
 
 fn foreign_wal_error(wal_dir: &Path) -> Report {
