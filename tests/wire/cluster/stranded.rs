@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use etcd_client::{Client, ConnectOptions, GetOptions, LockOptions, LockResponse};
+use etcd_client::{Client, ConnectOptions, LockOptions, LockResponse};
 use rustix::process::Signal;
 
 use super::{Cluster, founders, refusal};
@@ -92,11 +92,9 @@ fn it_serves_no_lock_and_no_watch_that_requires_a_leader_until_it_catches_up() {
         let lease = healthy.lease_grant(900, None).await.unwrap().id();
         let plain = connect(&cluster[2].endpoint()).await;
         let waiting = tokio::spawn(lock(plain.clone(), lease));
-        let queued = async || {
-            let all = Some(GetOptions::new().with_prefix());
-            client.clone().get("lock/", all).await.unwrap().count()
-        };
-        until_async("the call waits", async || (queued().await == 2).then_some(())).await;
+        // The call watches its own key and the holder's, after a read that a pause would fail.
+        let watchers = || cluster[2].metric("etcd_debugging_mvcc_watcher_total");
+        until_async("the call waits", async || (watchers() == Some(3)).then_some(())).await;
 
         // A paused member does not notice that it has no leader.
         cluster[2].signal(Signal::STOP);
