@@ -14,7 +14,7 @@ use tempfile::TempDir;
 use super::data_dir::{LOG, MEMBER, STATE};
 use super::member::LOG_ENGINE_OPTIONS;
 use super::stopped::{catch, copy_engines_to_temp, temp_dir_full_error};
-use crate::errors::{Kind, Report};
+use crate::errors::Report;
 use kat_core::engine::{Generations as _, RaftLog, RocksGenerations, SystemError};
 use kat_core::replica::apply_remains;
 use kat_core::store::{self, Losses, Reader, Store, key_text};
