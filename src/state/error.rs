@@ -4,7 +4,7 @@
 //! message. This file does so too, and uses the code only for an unknown message. Deliberately not
 //! here: exit codes, which the agent defines.
 //!
-//! The variants of [`Error`] can gain no field, because releases have exported them. So the finer
+//! The variants of `Error` can gain no field, because releases have exported them. So the finer
 //! distinctions are marks in their texts, which only this file reads.
 
 use thiserror::Error;
