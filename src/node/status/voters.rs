@@ -213,10 +213,10 @@ fn down_member_advice(node: &Row, status: &Verdict, setup: ClusterSetup) -> Stri
             status.seen_by
         ),
         Fault::OtherCluster => format!(
-            "{name} has lost its address, was reinstalled, or has missed a restore; {look}, or \
+            "it has lost its address, was reinstalled, or has missed a restore; {look}, or \
              free the address for it"
         ),
-        Fault::OtherMember => format!("{name} has lost its address to that node; {look}"),
+        Fault::OtherMember => format!("it has lost its address to that node; {look}"),
         Fault::Refused | Fault::Unreachable | Fault::Behind | Fault::Partitioned => {
             format!("{look}; if it runs, check its address, the firewall and the route to it")
         }

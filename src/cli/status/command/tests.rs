@@ -314,7 +314,9 @@ fn only_a_node_that_may_be_stopped_is_to_be_started() {
     assert!(text(checked("b", &[]), Fault::Refused).contains("node-c runs, and node-b reaches"));
     assert!(!text(checked("b", &[]), Fault::Refused).contains("start it"));
     for fault in [Fault::Unreachable, Fault::Untrusted, Fault::OtherCluster, Fault::OtherMember] {
-        assert!(!text(checked("b", &["c"]), fault).contains("start it"), "{fault:?}");
+        let shown = text(checked("b", &["c"]), fault);
+        // The first letter of a fix is capitalised, which must not change a name.
+        assert!(!shown.contains("start it") && !shown.contains("Node-"), "{shown}");
     }
     // The read of this node shows that others run.
     let alone = text(down(voter("b")), Fault::Refused);
