@@ -28,9 +28,11 @@ const ADD_ENDPOINT_HINT: &str = "add a client URL of it that this machine reache
 const RESTORED_CLUSTER_WARNING: &str =
     "if the cluster was restored or forced on another member, leave the old members stopped";
 
-fn compare_members_hint() -> Fix {
+/// Returns a problem of the quorum that the next election should end.
+fn election_problem(health: Health, text: &str) -> Diagnosis {
     let advice = "wait for the election. If none succeeds, compare the members";
-    Fix::with_command(advice, "etcdctl endpoint status --cluster -w table")
+    let fix = Fix::with_command(advice, "etcdctl endpoint status --cluster -w table");
+    Diagnosis::new(DiagnosisKind::Quorum, health, text, fix)
 }
 
 fn read_log_hint(setup: ClusterSetup) -> &'static str {
@@ -86,12 +88,7 @@ fn quorum_problem(status: &Verdict, setup: ClusterSetup) -> Option<Diagnosis> {
 
     if !has_quorum {
         let text = "the voters do not agree on a raft leader, and no writes are served";
-        return Some(Diagnosis::new(
-            DiagnosisKind::Quorum,
-            Health::Critical,
-            text,
-            compare_members_hint(),
-        ));
+        return Some(election_problem(Health::Critical, text));
     }
 
     let knows_leader = status.member_facts().any(|it| it.raft_leader.is_some());
@@ -99,22 +96,12 @@ fn quorum_problem(status: &Verdict, setup: ClusterSetup) -> Option<Diagnosis> {
     let is_out_of_reach = knows_leader && count_responding_voters(status) < needed;
     if status.raft_leader.is_none() && !is_out_of_reach {
         let text = "the voters are electing a raft leader";
-        return Some(Diagnosis::new(
-            DiagnosisKind::Quorum,
-            Health::Degraded,
-            text,
-            compare_members_hint(),
-        ));
+        return Some(election_problem(Health::Degraded, text));
     }
 
     if all_reads_failed(&status.nodes) {
         let text = "the raft leader has not confirmed its quorum in time";
-        return Some(Diagnosis::new(
-            DiagnosisKind::Quorum,
-            Health::Degraded,
-            text,
-            compare_members_hint(),
-        ));
+        return Some(election_problem(Health::Degraded, text));
     }
 
     if *voters == 2 {
