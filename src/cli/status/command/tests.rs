@@ -376,7 +376,8 @@ fn only_a_plain_command_of_etcdctl_gets_the_credentials() {
     {
         status.problems[0].fix.commands = vec![command.to_owned()];
         direct_fixes(&mut status, &[], &|_| None);
-        assert_eq!(cluster(&status).contains("(export "), is_directed, "{command}");
+        let shown = status.problems[0].fix.to_string();
+        assert_eq!(shown.contains("(export "), is_directed, "{shown}");
     }
 }
 

@@ -169,7 +169,7 @@ fn a_torn_write_ends_only_the_last_file() {
     }
     let mut two = files("1@1 c1@1 2@1 | 3@1");
     two[0].truncate(before + 100);
-    assert!(matches!(align(two, (1, 1)), Err(TakeoverError::Damaged(_))));
+    assert!(matches!(align(two, (1, 1)), Err(TakeoverError::DamagedFile { position: 0, .. })));
 }
 
 #[test]
@@ -191,5 +191,5 @@ fn damage_before_a_synced_write_is_never_taken_for_a_torn_one() {
     }
     let mut three = files("1@1 | 2@1 | 3@1 c3@1");
     three.remove(1);
-    assert!(matches!(align(three, (3, 1)), Err(TakeoverError::Damaged(_))));
+    assert!(matches!(align(three, (3, 1)), Err(TakeoverError::DamagedFile { position: 1, .. })));
 }
