@@ -33,7 +33,7 @@ member() {
 }
 
 STATE_DIRECTORY=$folder/state RUNTIME_DIRECTORY=$folder/run "${emulated[@]}" init \
-	--config package/etc/kat/cluster.kat --advertise-address 127.0.0.1 >node.log 2>&1 &
+	--config package/usr/share/kat-agent/cluster.kat --advertise-address 127.0.0.1 >node.log 2>&1 &
 retry grep -q became_leader node.log
 ctl get /kat/config/cluster_uid --print-value-only | grep .
 stop $!

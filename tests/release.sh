@@ -20,7 +20,7 @@ sh deploy/portable.sh "$program"
 cd "$folder"
 STATE_DIRECTORY=$folder/state RUNTIME_DIRECTORY=$folder/run unshare --net sh -euc '
 	ip link set lo up
-	"$program" init --config etc/kat/cluster.kat --advertise-address 127.0.0.1 >log 2>&1 &
+	"$program" init --config usr/share/kat-agent/cluster.kat --advertise-address 127.0.0.1 >log 2>&1 &
 	trap "kill $! && wait" EXIT
 	timeout 60 sh -c "until grep -q became_leader log; do sleep 0.1; done" || { cat log; exit 1; }
 	"$etcdctl" get /kat/config/cluster_uid --print-value-only | grep .
