@@ -64,7 +64,7 @@ pub(crate) fn run(args: &RotateCaArgs, global: &GlobalArgs) -> Result<(), Failur
     }
 
     check_node_version(&state)?;
-    // An earlier command has already told the nodes to drop the old CA.
+    // An earlier command has already instructed the nodes to drop the old CA.
     let is_decided = state.finishes || state.is_unreported;
     if args.confirm.is_some() || !(args.keep_old || is_decided) {
         let about =

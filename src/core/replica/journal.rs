@@ -297,7 +297,7 @@ impl JournalState {
             Revision { revision: changes.revision.0, ..author.unwrap_or_default() }
         };
 
-        // Revisions are found by their offset, so the journal begins anew after a gap.
+        // Revisions are found by their offset, so the journal restarts after a gap.
         if self.revisions.back().is_some_and(|last| last.revision + 1 != revision.revision) {
             *self = JournalState::default();
         }

@@ -233,7 +233,7 @@ impl Builder {
             if let Some(url) = urls.split(',').find(|url| url.ends_with(":0")) {
                 return Err(invalid(format!("no client or member can connect to port 0: {url}")));
             }
-            // Unless told otherwise, the member listens on the URLs that it advertises.
+            // By default, the member listens on the URLs that it advertises.
             self.flags.entry(listened.to_owned()).or_insert(urls);
         }
 

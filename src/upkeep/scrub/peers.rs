@@ -74,7 +74,7 @@ pub(super) async fn fetch_peer_digest(
         match response.and_then(parse) {
             Ok(Response::Digest(digest)) => return Ok(member_digest(digest, true)),
             Ok(Response::Missing) => return Err("it has no checksums for this scrub".to_owned()),
-            // The peer is still computing, so the timeout begins anew.
+            // The peer is still computing, so the timeout restarts.
             Ok(Response::Pending) => seen = clock.now(),
             Ok(Response::Behind) if is_late => return Err("it is behind".to_owned()),
             Err(QueryError::Unsupported) => break,

@@ -180,7 +180,7 @@ impl Store {
         };
 
         // The other members skip the ranges. If the txn has other operations that succeed, the
-        // client must not be told that it has failed.
+        // client must not get an error.
         drop_top_level_ranges(txn);
         match attempt(txn) {
             Ok(Reply::Txn(done)) if !done.responses.is_empty() => Err(Rejection::OutcomeUnknown),

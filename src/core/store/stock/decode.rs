@@ -185,7 +185,7 @@ fn decode_normal_entry(data: &Bytes) -> Result<EtcdEntryContent, UnreadableEtcdD
                 let decoded = NestedTxn::decode(nested::last_field_bytes(data, TXN_FIELD_NUMBER)?)?;
 
                 // This copy assumes that all nested compares hold. The applier flattens the txn
-                // anew.
+                // again.
                 *txn = decoded.flatten(|_| true);
                 full_txn = Some(decoded);
             }

@@ -227,7 +227,7 @@ pub(super) fn visit_sampled_keys(
         // Each later step skips an equal share of the bytes, so `steps` more reach the end.
         let skip = if is_complete { 0 } else { measure(held) / steps };
 
-        // Each step takes the lock anew, so that the applier waits for one step at most.
+        // Each step reacquires the lock, so that the applier waits for one step at most.
         let state = shared.state.read();
         let tree = state.keyspace.tree();
         let Some((key, index)) = tree.entry_at_byte_offset(&from, skip, measure) else {

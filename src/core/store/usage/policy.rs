@@ -196,7 +196,7 @@ impl GrowthTracker {
         span: u64,
     ) -> Option<Arc<PrefixCensus>> {
         let bytes = measure(now.total);
-        // A store that has shrunk below the baseline is measured anew.
+        // A store that has shrunk below the baseline gets a new baseline.
         self.marks.take_if(|[older, _]| bytes < measure(older.total));
 
         let [older, newer] = self.marks.get_or_insert_with(|| [now, now].map(Arc::clone));
