@@ -19,7 +19,7 @@
 //! after a power failure, `durable.rs` tells such a write from damage, and `saved.rs` rescues a
 //! store whose files were deleted. [`bolt`] reads and writes bbolt files, etcd's snapshot format.
 //! [`pinned`] keeps all writes in the directories that were opened. `messages.rs` classifies
-//! RocksDB's errors.
+//! RocksDB's errors. `scratch.rs` has the temporary directories for copies of an engine.
 
 mod batch;
 pub mod bolt;
@@ -42,6 +42,7 @@ mod rocks_frozen;
 mod rocks_options;
 mod rocks_scrub;
 mod saved;
+mod scratch;
 pub(crate) mod scrub;
 pub mod segments;
 mod space;
@@ -65,6 +66,7 @@ pub use self::messages::SystemError;
 pub use self::raft_log::{LogFileState, RaftLog};
 pub use self::reports::{CHECK_MOUNT, engine_failure};
 pub use self::rocks::Rocks;
+pub use self::scratch::ScratchDir;
 pub use self::scrub::{ScrubError, Throttle};
 pub use self::space::{Space, free_bytes};
 

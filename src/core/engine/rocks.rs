@@ -13,7 +13,6 @@ use rocksdb::{
     ColumnFamily, DB, DBRawIterator, Error, ErrorKind, FlushOptions, ReadOptions, WriteBatch,
     WriteOptions,
 };
-use tempfile::TempDir;
 
 use super::directory::Directory;
 use super::failure::{Cause, FirstFailure, Panic};
@@ -24,6 +23,7 @@ use super::rewrites::{CompactionMode, ManualCompactions};
 use super::rocks_files::{SUSPECT_MARKER_FILE, lock_directory, open_directory};
 use super::rocks_frozen::OwnedSnapshot;
 use super::rocks_options::{db_options, family_descriptors, long_scan_options, scan_options};
+use super::scratch::ScratchDir;
 use super::scrub::{ScrubError, Throttle};
 use super::space::free_bytes;
 use super::wal::{self, SyncMark, TornWrite};
@@ -63,7 +63,7 @@ pub struct Rocks {
     /// The directory, locked for as long as the engine is open.
     lock: Option<File>,
     /// A temporary directory without the torn writes, which a read-only engine reads instead.
-    preview: Option<TempDir>,
+    preview: Option<ScratchDir>,
 }
 
 impl Rocks {
@@ -147,7 +147,7 @@ impl Rocks {
             let mirror = wal::mirror_without_torn_writes(path, torn);
             Some(mirror.map_err(|why| Damage::Io(format!("{}: {why}", path.display())))?)
         };
-        let files = preview.as_ref().map_or(path, TempDir::path);
+        let files = preview.as_ref().map_or(path, ScratchDir::path);
         let db = db_options(path, options.wal)
             .and_then(|tuning| {
                 let families = family_descriptors(options, false);

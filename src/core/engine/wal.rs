@@ -31,18 +31,16 @@
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
-use std::fs::{self, File, Permissions};
+use std::fs::{self, File};
 use std::io::{self, Read as _};
 use std::ops::Range;
-use std::os::unix::fs::{PermissionsExt as _, symlink};
+use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
 use crc32c::crc32c;
-use tempfile::TempDir;
 
-use super::Damage;
 use super::rocks_files::{CURRENT_FILE, wal_files};
-use super::{pinned, synced};
+use super::{Damage, ScratchDir, pinned, synced};
 use kat_proto::varint;
 
 const BLOCK_BYTES: usize = 32 << 10;
@@ -187,10 +185,12 @@ pub(super) fn tail_from_first_damage(folder: &Path) -> Option<TornWrite> {
 
 /// Makes a temporary directory that shows an engine without its torn writes: shortened copies of
 /// the files that have one, and links to the others.
-pub(super) fn mirror_without_torn_writes(folder: &Path, torn: &[TornWrite]) -> io::Result<TempDir> {
+pub(super) fn mirror_without_torn_writes(
+    folder: &Path,
+    torn: &[TornWrite],
+) -> io::Result<ScratchDir> {
     let preview_in = |parent: &Path| {
-        let preview = tempfile::Builder::new().prefix("kat-agent-").tempdir_in(parent)?;
-        fs::set_permissions(preview.path(), Permissions::from_mode(0o700))?;
+        let preview = ScratchDir::create_in(parent)?;
         for entry in fs::read_dir(folder)? {
             let entry = entry?;
             let path = entry.path();

@@ -9,13 +9,11 @@ use std::fs;
 use std::path::Path;
 use std::sync::Arc;
 
-use tempfile::TempDir;
-
 use super::data_dir::{LOG, MEMBER, STATE};
 use super::member::LOG_ENGINE_OPTIONS;
 use super::stopped::{catch, copy_engines_to_temp, temp_dir_full_error};
 use crate::errors::Report;
-use kat_core::engine::{Generations as _, RaftLog, RocksGenerations, SystemError};
+use kat_core::engine::{Generations as _, RaftLog, RocksGenerations, ScratchDir, SystemError};
 use kat_core::replica::apply_remains;
 use kat_core::store::{self, Losses, Reader, Store, key_text};
 
@@ -27,7 +25,7 @@ pub struct SalvagedStore {
     /// The error with which the member failed to open, if keys are lost or in doubt.
     pub loss: Option<Report>,
     /// The temporary directory. It is the last field, so it is removed after the store is closed.
-    _copy: TempDir,
+    _copy: ScratchDir,
 }
 
 /// The keys that could be read from one store generation.

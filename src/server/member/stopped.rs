@@ -10,23 +10,20 @@
 //! - What opens here also opens when the node starts: it is the same code.
 
 use std::env;
-use std::fs::{self, Permissions};
+use std::fs;
 use std::io;
-use std::os::unix::fs::{PermissionsExt as _, symlink};
+use std::os::unix::fs::symlink;
 use std::panic::{self, AssertUnwindSafe};
 use std::path::Path;
 use std::sync::Arc;
 use std::thread;
 
-use tempfile::TempDir;
-
 use super::data_dir::{LOG, MEMBER, STATE};
 use super::lock::Lock;
 use super::member::{check_member_files, engines};
 use crate::errors::{Kind, Report, damaged, disk};
-use kat_core::engine::Damage;
 use kat_core::engine::segments::SEALED;
-use kat_core::engine::{Panic, engine_failure, tolerate};
+use kat_core::engine::{Damage, Panic, ScratchDir, engine_failure, tolerate};
 use kat_core::replica::{
     Engines, Identity, LOADER, Options, StoppedMemberData, last_log_entry, read_stopped,
 };
@@ -52,7 +49,7 @@ pub struct StoppedMember {
     /// The member's current term, which may be later than the term of its last entry.
     pub term: Term,
     /// The temporary directory. It is the last field, so it is removed after the store is closed.
-    _copy: TempDir,
+    _copy: ScratchDir,
 }
 
 impl StoppedMember {
@@ -149,7 +146,7 @@ pub(super) fn temp_dir_full_error(temporary: &Path) -> Report {
     Kind::NO_SPACE.report(what, fix).because("the storage engine writes temporary files there")
 }
 
-fn read_member_copy(copy: TempDir, options: &Options) -> Result<StoppedMember, Report> {
+fn read_member_copy(copy: ScratchDir, options: &Options) -> Result<StoppedMember, Report> {
     let engines = engines(copy.path())?;
     let last = last_log_entry(&*engines.log).map_err(damaged)?;
     let StoppedMemberData { reader, identity, term } =
@@ -187,18 +184,15 @@ fn with_member_paths(report: Report, copy: &Path, place: &Path) -> Report {
 
 /// Makes a temporary copy of the named `engines` with [`copy_engine_files`], in the system's
 /// temporary directory or else in `/dev/shm`: a container may have no temporary directory.
-pub(super) fn copy_engines_to_temp(place: &Path, engines: &[&str]) -> io::Result<TempDir> {
+pub(super) fn copy_engines_to_temp(place: &Path, engines: &[&str]) -> io::Result<ScratchDir> {
     copy_engine_files(&env::temp_dir(), place, engines)
         .or_else(|_| copy_engine_files(Path::new(SHARED_MEMORY_DIR), place, engines))
 }
 
 /// Makes a temporary directory with links to the immutable files of the named engines, and copies
 /// of their other files. Files that stock etcd has left are skipped, because they may be large.
-fn copy_engine_files(parent: &Path, place: &Path, engines: &[&str]) -> io::Result<TempDir> {
-    let copy = tempfile::Builder::new()
-        .prefix("kat-agent-")
-        .permissions(Permissions::from_mode(0o700))
-        .tempdir_in(parent)?;
+fn copy_engine_files(parent: &Path, place: &Path, engines: &[&str]) -> io::Result<ScratchDir> {
+    let copy = ScratchDir::create_in(parent)?;
 
     for engine in fs::read_dir(place)? {
         let engine = engine?;

@@ -1,6 +1,7 @@
 //! What a power cut can leave is repaired; damage to synced data never is.
 
 use proptest::prelude::*;
+use tempfile::TempDir;
 
 use super::*;
 use crate::engine::{Batch, Engine as _, Family, Options, Rocks};
