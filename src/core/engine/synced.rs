@@ -5,9 +5,10 @@
 
 use std::fs::File;
 use std::io::{self, Write as _};
-use std::os::unix::fs::OpenOptionsExt as _;
+use std::os::unix::fs::{OpenOptionsExt as _, fchown, lchown};
 use std::path::Path;
 
+use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 
 use super::pinned;
@@ -52,6 +53,20 @@ pub fn remove_file(path: &Path) -> io::Result<()> {
     }
 }
 
+/// Gives a file or a directory to a user and a group, and makes that durable. Follows no link.
+pub fn chown(path: &Path, user: u32, group: u32) -> io::Result<()> {
+    let found = path.symlink_metadata()?;
+    if !found.is_file() && !found.is_dir() {
+        return lchown(path, Some(user), Some(group));
+    }
+
+    // The owner is part of the inode, so a sync of the directory above does not cover it.
+    let flags = OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
+    let file = File::from(rustix::fs::open(path, flags, Mode::empty())?);
+    fchown(&file, Some(user), Some(group))?;
+    sync_all(&file).or_else(ignore_unsupported)
+}
+
 /// Creates a directory and its missing ancestors with mode 0700, and makes their names durable.
 pub fn create_dir_all(path: &Path) -> io::Result<()> {
     create_dir_all_with(path, pinned::create_dir_all)
@@ -82,7 +97,11 @@ pub fn sync_directory(directory: &Path) -> io::Result<()> {
 /// Syncs the directory that holds `path`, where that is possible. The operator's directories may be
 /// unreadable for this user, or lie on a network share or a FUSE mount that lacks the operation.
 pub fn sync_parent(path: &Path) -> io::Result<()> {
-    let Err(why) = sync_directory(parent(path)) else { return Ok(()) };
+    sync_directory(parent(path)).or_else(ignore_unsupported)
+}
+
+/// Passes over the error of a sync that the file system or the permissions do not allow.
+fn ignore_unsupported(why: io::Error) -> io::Result<()> {
     match Errno::from_io_error(&why) {
         Some(Errno::ACCESS | Errno::PERM | Errno::INVAL | Errno::NOSYS | Errno::OPNOTSUPP) => {
             Ok(())

@@ -6,13 +6,13 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::io;
-use std::os::unix::fs::{MetadataExt as _, lchown};
+use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::process::Command;
 
 use rustix::process::geteuid;
 
-use kat_core::engine::synced;
+use kat_core::engine::{pinned, synced};
 use kat_server::errors::{Report, disk};
 use kat_server::member::{LOCK, MEMBER, NODE_RECORD, RECORD_COPY};
 
@@ -81,7 +81,7 @@ impl FileOwner {
         let found = fs::symlink_metadata(path)?;
         let is_new = found.uid() == 0 && (found.is_dir() || found.nlink() == 1);
         if is_new && (found.uid(), found.gid()) != (self.uid, self.gid) {
-            lchown(path, Some(self.uid), Some(self.gid))?;
+            synced::chown(path, self.uid, self.gid)?;
         }
         Ok(())
     }
@@ -90,11 +90,13 @@ impl FileOwner {
     pub(crate) fn create_owned_dir(self, directory: &Path) -> io::Result<()> {
         let missing = directory.ancestors().take_while(|at| fs::symlink_metadata(at).is_err());
         let missing: Vec<_> = missing.collect();
-        synced::create_dir_all(directory)?;
-        match missing.last() {
-            Some(outermost) => self.chown_tree(outermost),
-            None => Ok(()),
-        }
+
+        // The owners are durable before the names. A repeated command would otherwise find root's
+        // directory, and leave its files to root.
+        synced::create_dir_all_with(directory, |directory| {
+            pinned::create_dir_all(directory)?;
+            missing.last().map_or(Ok(()), |outermost| self.chown_tree(outermost))
+        })
     }
 }
 

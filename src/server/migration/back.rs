@@ -7,7 +7,7 @@
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, BufWriter, Write as _};
 use std::os::unix::ffi::OsStrExt as _;
-use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _, chown, fchown};
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
 use super::files::{
@@ -275,11 +275,6 @@ impl FileOwner {
             let mut file = BufWriter::with_capacity(1 << 20, file);
             fill(&mut file)?;
             let file = file.into_inner().map_err(io::IntoInnerError::into_error)?;
-
-            // The owner is part of the file, so only the file's own sync makes it durable.
-            if file.metadata()?.uid() != self.0 {
-                fchown(&file, Some(self.0), Some(self.1))?;
-            }
             Ok(synced::sync_all(&file)?)
         };
         write().map_err(|why| match why {
@@ -293,7 +288,7 @@ impl FileOwner {
     fn chown_and_sync_parent(&self, path: &Path) -> Result<(), Report> {
         let FileOwner(user, group) = *self;
         if FileOwner::of_path(path)?.0 != user {
-            let changed = chown(path, Some(user), Some(group));
+            let changed = synced::chown(path, user, group);
             changed.map_err(|why| disk("set the owner of", path, &why))?;
         }
         fsync_directory(path.parent().filter(|it| it.is_dir()).unwrap_or(Path::new(".")))

@@ -2,6 +2,7 @@
 //!
 //! The sync of a file covers its contents, and not its name. The sync of a directory covers the
 //! names in it, and not its own. A rename is atomic, so a sync of either directory covers both.
+//! An owner is covered only by the sync of its own file or directory.
 //! POSIX promises no more. ext4 does, and so hides a missing sync of a directory.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -54,6 +55,7 @@ impl SyncedState {
         // The program may have been killed meanwhile.
         let Ok(file) = File::open(path) else { return };
         let inode = self.tree.hold(file);
+        self.tree.sync_owner(inode);
         if self.tree.metadata(inode).is_dir() {
             let now = self.tree.names();
             let before = self.durable_inodes();
@@ -169,7 +171,11 @@ impl SyncedState {
         self.names.get(&name) == Some(&paths[path])
     }
 
+    /// Returns whether the owner of an inode is durable, and the bytes if it is a file.
     fn has_contents(&self, inode: Inode) -> bool {
+        if !self.tree.has_synced_owner(inode) {
+            return false;
+        }
         if !self.tree.metadata(inode).is_file() {
             return true;
         }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::fs::{self, File, Metadata, Permissions};
 use std::os::fd::AsRawFd as _;
-use std::os::unix::fs::{FileExt as _, MetadataExt as _, PermissionsExt as _, symlink};
+use std::os::unix::fs::{FileExt as _, MetadataExt as _, PermissionsExt as _, lchown, symlink};
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{Mode, OFlags, SeekFrom, open, seek};
@@ -14,6 +14,9 @@ pub(super) type Inode = u64;
 
 /// The entries of all directories: each maps a directory and a name to an inode.
 pub(super) type Names = BTreeMap<(Inode, OsString), Inode>;
+
+/// The user and the group of an inode.
+type Owner = (u32, u32);
 
 /// The contents of a file, without its holes.
 #[derive(Default)]
@@ -81,11 +84,13 @@ pub(super) struct Tree {
     entries: Vec<OsString>,
     /// Every inode that has been seen. It is held open, so that no new file gets its number.
     inodes: BTreeMap<Inode, File>,
+    /// The owner of each inode at its last sync, or else when it was first seen.
+    synced_owners: BTreeMap<Inode, Owner>,
 }
 
 impl Tree {
     pub(super) fn new(root: PathBuf, entries: Vec<OsString>) -> Tree {
-        Tree { root, entries, inodes: BTreeMap::new() }
+        Tree { root, entries, inodes: BTreeMap::new(), synced_owners: BTreeMap::new() }
     }
 
     pub(super) fn root(&self) -> Inode {
@@ -105,7 +110,23 @@ impl Tree {
     pub(super) fn hold(&mut self, file: File) -> Inode {
         let inode = file.metadata().unwrap().ino();
         self.inodes.entry(inode).or_insert(file);
+        let owner = self.owner(inode);
+        self.synced_owners.entry(inode).or_insert(owner);
         inode
+    }
+
+    /// Records that the owner of an inode is durable.
+    pub(super) fn sync_owner(&mut self, inode: Inode) {
+        self.synced_owners.insert(inode, self.owner(inode));
+    }
+
+    pub(super) fn has_synced_owner(&self, inode: Inode) -> bool {
+        self.synced_owners[&inode] == self.owner(inode)
+    }
+
+    fn owner(&self, inode: Inode) -> Owner {
+        let metadata = self.metadata(inode);
+        (metadata.uid(), metadata.gid())
     }
 
     /// Returns the names that exist now.
@@ -172,6 +193,8 @@ impl Tree {
             } else {
                 contents.get(&inode).unwrap_or(&Contents::default()).write(&path);
             }
+            let (user, group) = self.synced_owners[&inode];
+            lchown(&path, Some(user), Some(group)).unwrap();
             fs::set_permissions(&path, Permissions::from_mode(metadata.mode())).unwrap();
         }
     }

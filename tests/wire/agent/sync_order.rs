@@ -10,7 +10,7 @@ use super::power_cuts::{FIRST_NODE, RESTORE, start, start_on, words};
 use super::restores::save_and_stop;
 use super::{Host, Process, until};
 use crate::support::node::{B, node, token};
-use crate::support::power::{END, VolatileDisk};
+use crate::support::power::{END, VolatileDisk, assert_owned_by_user, give_to_user};
 
 /// The exit code of a node that was removed, or whose cluster was replaced.
 const EXCLUDED: Option<i32> = Some(13);
@@ -106,6 +106,25 @@ fn a_restore_first_completes_an_interrupted_one_and_keeps_the_local_archive() {
     assert!(disk.run(&mut host.command(&words(RESTORE))));
     disk.cut_power();
     assert!(host.data_dir().join("archive").exists());
+}
+
+#[test]
+fn the_files_that_root_restores_belong_to_the_nodes_user_after_a_power_cut() {
+    let host = Host::new("home");
+    save_and_stop(&host);
+    if !give_to_user(&host.path("kat-agent")) {
+        return;
+    }
+
+    // The first restore replaces the node's directory, and the second one creates it.
+    let restore = format!("{RESTORE} --data-dir {}", host.data_dir().display());
+    for _ in 0..2 {
+        let disk = VolatileDisk::watching(&host.path(""), &FIRST_NODE);
+        assert!(disk.run(&mut host.command(&words(&restore))));
+        disk.cut_power();
+        assert_owned_by_user(&host.data_dir());
+        fs::remove_dir_all(host.data_dir()).unwrap();
+    }
 }
 
 #[test]

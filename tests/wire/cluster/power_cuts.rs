@@ -7,7 +7,9 @@ use super::disasters::{command, get, kill_all, member_count, put, revision, save
 use super::rebuilding::{REPAIRED, stop_and_damage};
 use super::spreading::{SHORT_LOG, cut_logs};
 use super::{Cluster, READY};
-use crate::support::power::{Cut, VolatileDisk, with_power_cuts};
+use crate::support::power::{
+    Cut, VolatileDisk, assert_owned_by_user, give_to_user, with_power_cuts,
+};
 use crate::support::process::Folder;
 use crate::support::server::{Program, Server};
 
@@ -58,6 +60,25 @@ fn a_restore_over_a_member_survives_a_power_cut() {
         assert!(found == "saved" || found == "later" && !is_done, "{found}");
         steps
     });
+}
+
+#[test]
+fn the_files_that_root_restores_or_recovers_belong_to_the_members_user_after_a_power_cut() {
+    let folder = Folder::new();
+    let mut cluster = Cluster::start(Program::Kat, 1, &[]);
+    let member = &mut cluster[0];
+    save(&folder, member, "saved");
+    member.kill();
+    if !give_to_user(&member.path("data")) {
+        return;
+    }
+
+    for line in [RESTORE, "recover --confirm m0"] {
+        let disk = VolatileDisk::watching(&member.path(""), &["data"]);
+        assert!(disk.run(&mut command(&folder, line, Some(member))));
+        disk.cut_power();
+        assert_owned_by_user(&member.path("data/member"));
+    }
 }
 
 #[test]

@@ -5,7 +5,7 @@ use std::process::Command;
 
 use super::commands::Migrate;
 use super::members::{serve, start, start_alone};
-use crate::support::power::{END, VolatileDisk};
+use crate::support::power::{Cut, END, Loss, VolatileDisk, assert_owned_by_user, give_to_user};
 use crate::support::server::{Builder, Program};
 
 /// The first change of a member that opens.
@@ -88,6 +88,35 @@ fn the_log_that_makes_bitnamis_image_delete_the_data_does_not_come_back() {
     assert!(disk.run(&mut Migrate::back(&member).command));
     disk.cut_power();
     assert!(!member.path("volume/member_removal.log").exists());
+}
+
+#[test]
+fn the_files_that_root_converts_belong_to_etcds_user_after_a_power_cut() {
+    let member = killed_etcd(&[]);
+    serve(&member, Program::Kat).terminate();
+    if give_to_user(&member.path("data")) {
+        check_way_back(&member, &[]);
+        assert_owned_by_user(&member.path("data/member"));
+    }
+}
+
+#[test]
+fn a_repeated_way_back_removes_the_temporary_copy_of_a_killed_one() {
+    let member = killed_etcd(&[]);
+    serve(&member, Program::Kat).terminate();
+    let temporary = member.path("temporary");
+    fs::create_dir(&temporary).unwrap();
+    let copies = || fs::read_dir(&temporary).unwrap().count();
+
+    // The first steps create the copy's directories.
+    let disk = VolatileDisk::new(Cut { step: 5, loss: Loss::Nothing });
+    disk.count(&member.path(""), &["data"]);
+    assert!(!disk.run(Migrate::back(&member).command.env("TMPDIR", &temporary)));
+    assert_eq!(copies(), 1);
+
+    let again = Migrate::back(&member).command.env("TMPDIR", &temporary).output().unwrap();
+    assert!(again.status.success(), "{again:?}");
+    assert_eq!(copies(), 0);
 }
 
 #[test]
