@@ -179,6 +179,8 @@ impl RaftLog {
             });
         }
         written?;
+
+        // Writes are not blocked yet, so this sync shortens the one in `switch_to_segments`.
         segments.write(&batch, true)?;
         Ok(segments)
     }

@@ -69,6 +69,25 @@ fn writes_during_the_move_are_kept() {
 }
 
 #[test]
+fn the_copy_and_the_writes_during_it_are_synced_by_the_move() {
+    let is_synced = |segments: &SegmentedLog| {
+        let end = segments.synced_position().end;
+        segments.sync().unwrap();
+        segments.synced_position().end == end
+    };
+    let folder = tempfile::tempdir().unwrap();
+    let log = open(folder.path());
+    append(&log, 0..2);
+    let copied = copy(&log).unwrap();
+    assert!(is_synced(&copied));
+
+    append(&log, 2..4);
+    drop(log.switch_to_segments(Ok(copied)).unwrap());
+    let LogBackend::Segments(segments) = &*log.backend.read() else { panic!("it was not moved") };
+    assert!(is_synced(segments));
+}
+
+#[test]
 fn a_move_leaves_no_entries_in_rocksdb() {
     let folder = tempfile::tempdir().unwrap();
     let log = open(folder.path());
