@@ -65,7 +65,8 @@ pub(super) async fn monitor_snapshot_space(local: &NodeContext) {
     let mut backups = 0;
     for check in 0_u32.. {
         let Ok((_, free)) = total_and_free_bytes(&local.paths.data_dir.join(MEMBER)) else {
-            return;
+            sleep(SPACE_CHECK_INTERVAL).await;
+            continue;
         };
         let store = in_use();
         smallest = smallest.min(store);
