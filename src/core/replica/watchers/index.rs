@@ -193,7 +193,7 @@ struct WatcherGroup {
     first: Option<WatcherRegistration>,
     others: BTreeMap<u64, WatcherRegistration>,
     /// The last revision of which these watchers were notified, and the kinds of its events so far.
-    told: (Revision, EventKinds),
+    last_notified: (Revision, EventKinds),
 }
 
 impl WatcherGroup {
@@ -231,20 +231,21 @@ impl WatcherGroup {
         woken: &mut Vec<Arc<StreamMailbox>>,
     ) -> bool {
         // The group is visited once for each kind of event in a revision, however many keys match.
-        if self.told.0 != changes.revision {
-            self.told = (changes.revision, EventKinds::default());
+        if self.last_notified.0 != changes.revision {
+            self.last_notified = (changes.revision, EventKinds::default());
         }
-        // `told` has the kinds of events that this revision has already had for the group.
-        let (_, told) = self.told;
-        if told.includes_kind(deleted) {
+        let (_, earlier_kinds) = self.last_notified;
+        if earlier_kinds.includes_kind(deleted) {
             return false;
         }
-        self.told.1.add_kind(deleted);
+        self.last_notified.1.add_kind(deleted);
 
         let mut wanted = false;
         for registration in self.iter() {
             // A revision is noted once, however many of its events are wanted.
-            if !registration.wants.includes_kind(deleted) || registration.wants.intersects(told) {
+            if !registration.wants.includes_kind(deleted)
+                || registration.wants.intersects(earlier_kinds)
+            {
                 continue;
             }
             wanted = true;
