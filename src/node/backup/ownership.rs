@@ -75,15 +75,16 @@ impl FileOwner {
 
     /// Like [`FileOwner::chown_tree`], but leaves the contents of a directory alone.
     pub(crate) fn chown_entry(self, path: &Path) -> io::Result<()> {
-        if !geteuid().is_root() {
-            return Ok(());
-        }
-        let found = fs::symlink_metadata(path)?;
-        let is_new = found.uid() == 0 && (found.is_dir() || found.nlink() == 1);
-        if is_new && (found.uid(), found.gid()) != (self.uid, self.gid) {
+        if geteuid().is_root() && self.would_chown(&fs::symlink_metadata(path)?) {
             synced::chown(path, self.uid, self.gid)?;
         }
         Ok(())
+    }
+
+    /// Returns whether a file is one that root has made, and that lacks this owner or group.
+    pub(super) fn would_chown(self, found: &fs::Metadata) -> bool {
+        let is_new = found.uid() == 0 && (found.is_dir() || found.nlink() == 1);
+        is_new && (found.uid(), found.gid()) != (self.uid, self.gid)
     }
 
     /// Creates a private directory and its missing parents, which this user then owns.

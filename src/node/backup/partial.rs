@@ -15,6 +15,7 @@ use rustix::fs::{CWD, FlockOperation, RenameFlags, flock, renameat_with};
 use rustix::io::Errno;
 
 use super::names::BackupOwner;
+use super::ownership::FileOwner;
 use kat_core::engine::pinned;
 use kat_core::engine::synced::{sync_all, sync_parent};
 use kat_server::errors::{Kind, Report};
@@ -77,6 +78,19 @@ impl PartialFile {
 
     pub(crate) fn path(&self) -> &Path {
         &self.path
+    }
+
+    /// Gives the file to a user, if the file system allows it. Fails only for a failed write.
+    pub(crate) fn give_to(&self, user: FileOwner) -> io::Result<()> {
+        // The change of owner syncs too, and its errors are ignored. No test misses this sync: only
+        // FUSE and Linux before 4.13 would not report a failed write again in `publish`.
+        if user.would_chown(&self.file.metadata()?) {
+            sync_all(&self.file)?;
+        }
+
+        // A network share may refuse this, and the file is good all the same.
+        user.chown_entry(&self.path).ok();
+        Ok(())
     }
 
     /// Syncs the file, and renames it to `path`, which must not exist.

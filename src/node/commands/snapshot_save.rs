@@ -175,9 +175,10 @@ async fn save_from_origin(
         (None, Some(backup)) => Some(backup.paths.data_dir.as_path()),
         (None, None) => None,
     };
-    if let Some(model) = model.filter(|model| !model.as_os_str().is_empty()) {
-        // A network share may refuse this, and the snapshot is good all the same.
-        FileOwner::of_path(model).and_then(|user| user.chown_tree(partial.path())).ok();
+    let model = model.filter(|model| !model.as_os_str().is_empty());
+    if let Some(user) = model.and_then(|model| FileOwner::of_path(model).ok()) {
+        tokio::task::block_in_place(|| partial.give_to(user))
+            .map_err(|why| cannot_write(partial.path(), &why))?;
     }
 
     // A backup's name has its revision, which is known only once the file is verified.
