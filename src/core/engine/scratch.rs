@@ -9,12 +9,11 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::Path;
 
+use crc32c::crc32c;
 use rustix::fs::{Mode, OFlags};
 use rustix::process::geteuid;
+use rustix::system::uname;
 use tempfile::TempDir;
-
-/// The start of each directory's name. Earlier releases take no lock, and use another one.
-const NAME_PREFIX: &str = "kat-agent-scratch-";
 
 /// A temporary directory that is removed when it is dropped, or after its process has died.
 pub struct ScratchDir {
@@ -26,14 +25,15 @@ pub struct ScratchDir {
 impl ScratchDir {
     /// Creates a directory in `parent`, and removes those that dead processes have left there.
     pub fn create_in(parent: &Path) -> io::Result<ScratchDir> {
+        let prefix = name_prefix(uname().nodename().to_bytes());
         for entry in fs::read_dir(parent).into_iter().flatten().flatten() {
-            if entry.file_name().as_bytes().starts_with(NAME_PREFIX.as_bytes()) {
+            if entry.file_name().as_bytes().starts_with(prefix.as_bytes()) {
                 remove_if_abandoned(&entry.path()).ok();
             }
         }
 
         let directory = tempfile::Builder::new()
-            .prefix(NAME_PREFIX)
+            .prefix(&prefix)
             .permissions(Permissions::from_mode(0o700))
             .tempdir_in(parent)?;
         let lock = File::open(directory.path())?;
@@ -46,6 +46,13 @@ impl ScratchDir {
     pub fn path(&self) -> &Path {
         self.directory.path()
     }
+}
+
+/// Returns the start of the names of a host's directories. It differs between hosts, because those
+/// that share a directory do not see each other's locks. Earlier releases take no lock, and their
+/// names lack the last hyphen.
+fn name_prefix(host: &[u8]) -> String {
+    format!("kat-agent-{:08x}-", crc32c(host))
 }
 
 fn remove_if_abandoned(path: &Path) -> io::Result<()> {
@@ -71,10 +78,12 @@ mod tests {
     #[test]
     fn only_the_directory_of_a_dead_process_is_removed() {
         let folder = tempfile::tempdir().unwrap();
-        let named = |end: &str| folder.path().join(format!("{NAME_PREFIX}{end}"));
+        let prefix = name_prefix(uname().nodename().to_bytes());
+        let named = |end: &str| folder.path().join(format!("{prefix}{end}"));
         let in_use = ScratchDir::create_in(folder.path()).unwrap();
         let of_earlier_release = folder.path().join("kat-agent-earlier");
-        for directory in [in_use.path(), &named("dead"), &of_earlier_release] {
+        let of_other_host = folder.path().join(name_prefix(b"another host"));
+        for directory in [in_use.path(), &named("dead"), &of_earlier_release, &of_other_host] {
             fs::create_dir_all(directory.join("log")).unwrap();
         }
         fs::create_dir(named("new")).unwrap();
@@ -85,6 +94,7 @@ mod tests {
         assert!(!named("dead").exists());
         assert!(in_use.path().join("log").exists());
         assert!(named("link/log").exists());
+        assert!(of_other_host.exists());
         assert!(named("new").exists());
     }
 }
