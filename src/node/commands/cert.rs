@@ -102,8 +102,13 @@ pub fn issue_certificate(
     // cluster's.
     check_no_overwrite(&files, |found| new.recognises_all_cas(found))?;
     write_client_files(&new, &files, directory, caller)?;
+
     // If `pki/` is read-only, the node records the certificate at the client's first connection.
-    new.spool_for_ledger(&place.paths.pki_dir).ok();
+    if let Ok(spooled) = new.spool_for_ledger(&place.paths.pki_dir) {
+        // Root's umask may keep the node's user from reading root's file.
+        FileOwner::of_path(&place.paths.pki_dir).and_then(|user| user.chown_entry(&spooled)).ok();
+    }
+
     let expires = Timestamp::from_second(new.record.expires).ok();
     Ok(IssuedCertificate { files, serial: new.serial, expires })
 }

@@ -1,6 +1,6 @@
 //! Signs certificates for clients.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use jiff::Timestamp;
@@ -89,7 +89,8 @@ impl NewClientCertificate {
     }
 
     /// Writes the certificate's record to a spool file, which the running node adds to the ledger.
-    pub(crate) fn spool_for_ledger(&self, dir: &Path) -> Result<(), Report> {
+    /// Returns the file's path.
+    pub(crate) fn spool_for_ledger(&self, dir: &Path) -> Result<PathBuf, Report> {
         write_spool_file(dir, &self.serial, &self.record)
     }
 }

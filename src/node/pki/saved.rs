@@ -72,17 +72,16 @@ pub(crate) fn read_ledger(dir: &Path) -> Result<CertificateLedger, Report> {
 }
 
 /// Writes a spool file for an issued client certificate, which the running node adds to the ledger.
+/// Returns the file's path.
 pub(super) fn write_spool_file(
     dir: &Path,
     serial: &str,
     client: &ClientRecord,
-) -> Result<(), Report> {
+) -> Result<PathBuf, Report> {
     let text = serde_json::to_string(&(serial, client)).expect("a record is plain data");
-    write_atomically(
-        &dir.join(format!("{SPOOL_FILE_PREFIX}{serial}.json")),
-        &text,
-        PUBLIC_FILE_MODE,
-    )
+    let path = dir.join(format!("{SPOOL_FILE_PREFIX}{serial}.json"));
+    write_atomically(&path, &text, PUBLIC_FILE_MODE)?;
+    Ok(path)
 }
 
 /// Reads the spool files. Returns each file's path, with the certificate's serial number and ledger

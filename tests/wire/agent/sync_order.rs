@@ -128,6 +128,21 @@ fn the_files_that_root_restores_belong_to_the_nodes_user_after_a_power_cut() {
 }
 
 #[test]
+fn the_record_of_a_certificate_that_root_issues_belongs_to_the_nodes_user() {
+    let host = Host::new("home");
+    host.init().stop();
+    if !give_to_user(&host.path("kat-agent")) {
+        return;
+    }
+
+    let disk = VolatileDisk::watching(&host.path(""), &FIRST_NODE);
+    disk.expect_order(&["write pki/issued-*.json", END]);
+    assert!(disk.run(&mut host.command(&words("cert issue alice --out keys"))));
+    disk.cut_power();
+    assert_owned_by_user(&host.data_dir());
+}
+
+#[test]
 fn a_backup_is_durable_in_a_directory_that_it_creates() {
     let host = Host::new("home");
     host.init().stop();
