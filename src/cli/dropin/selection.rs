@@ -1,6 +1,7 @@
 //! [`MemberArgs`]: selects the drop-in or embedded member that a command replaces.
 
 use std::fmt::Display;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, absolute};
 
 use clap::Args;
@@ -10,7 +11,7 @@ use crate::global::{GlobalArgs, environment_variables, print, print_error};
 use crate::local_store::{is_absent_or_forbidden, is_node_selected};
 use kat_node::place_of;
 use kat_server::dropin::InstalledMember;
-use kat_server::errors::{Failure, Kind, Report};
+use kat_server::errors::{Failure, Kind, Report, quoted};
 use kat_server::log::printable;
 
 /// The flags that name the settings of a member.
@@ -135,6 +136,13 @@ pub(super) fn print_member(member: &InstalledMember) {
 pub(super) fn print_next_step(member: &InstalledMember, old: Option<&Path>) {
     if let Some(old) = old {
         print_row("Old data", old.display());
+    }
+
+    // Flags do not name the member's user, so a new directory below `/var/lib` stays root's.
+    let is_roots = member.data_dir.metadata().is_ok_and(|found| found.uid() == 0);
+    if is_roots && member.launch.source.is_none() {
+        let command = format!("chown -R USER: {}", quoted(&member.data_dir));
+        print_row("Owner", format!("root; if the member runs as another user: {command}"));
     }
     print_row("Next", &member.launch.start_command);
 }

@@ -79,6 +79,11 @@ fn the_files_that_root_restores_or_recovers_belong_to_the_members_user_after_a_p
         disk.cut_power();
         assert_owned_by_user(&member.path("data/member"));
     }
+
+    // Without the old directory, nothing names the user.
+    fs::remove_dir_all(member.path("data")).unwrap();
+    let said = command(&folder, RESTORE, Some(member)).output().unwrap().stdout;
+    assert!(String::from_utf8(said).unwrap().contains("chown -R USER: /"));
 }
 
 #[test]
