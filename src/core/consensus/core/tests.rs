@@ -85,6 +85,22 @@ fn a_heartbeat_of_an_earlier_term_commits_nothing() {
     assert_eq!((role.commit, role.leader), (LogIndex(1), Some(OTHER)));
 }
 
+#[test]
+fn a_slow_member_reports_its_stall_also_after_a_tick() {
+    for (level, is_reported) in [(StallLevel::Well, false), (StallLevel::Slow, true)] {
+        let (mut core, engine) = core(&[ME, OTHER], &[]);
+        core.step(heartbeat(2, 1));
+        work(&mut core, &engine);
+
+        core.set_stall_level(level);
+        core.tick();
+        core.step(heartbeat(2, 1));
+        let messages = core.turn().messages;
+        assert_eq!(kinds(&messages), [peer::MessageType::MsgHeartbeatResponse]);
+        assert_eq!(messages[0].reject, is_reported);
+    }
+}
+
 /// Entries of the other member, up to `last`, which are committed up to `commit`.
 fn append(from: u64, last: u64, commit: u64) -> peer::Message {
     let entry = |index| peer::Entry { term: 2, index, data: "a".into(), ..Default::default() };

@@ -237,6 +237,16 @@ mod tests {
     use super::*;
 
     #[test]
+    fn the_open_segment_is_restored_with_its_deleted_directory() {
+        let folder = tempfile::tempdir().unwrap();
+        let mut segment = OpenSegment::create(folder.path(), 1, 0, 1, &Batch::default()).unwrap();
+        std::fs::remove_dir_all(folder.path()).unwrap();
+
+        assert_eq!(segment.check_and_restore(folder.path()).unwrap(), SegmentFileState::Whole);
+        assert!(names::segment_path(folder.path(), 1, OPEN_SEGMENT_EXTENSION).exists());
+    }
+
+    #[test]
     fn a_write_that_fails_is_reported_and_not_repeated() {
         let folder = tempfile::tempdir().unwrap();
         let mut segment = OpenSegment::create(folder.path(), 1, 0, 1, &Batch::default()).unwrap();

@@ -175,3 +175,23 @@ impl RowIndex {
         batch
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_index_gives_its_memory_back_once_all_entries_are_discarded() {
+        let location = |index: u64| EntryLocation {
+            key: index.to_be_bytes(),
+            segment: 1,
+            start: 0,
+            end: 0,
+            checksum: 0,
+        };
+        let mut rows = RowIndex { large: (1..=5000).map(location).collect(), ..<_>::default() };
+
+        rows.discard_entries_up_to(&5000_u64.to_be_bytes());
+        assert_eq!(rows.large.capacity(), 0);
+    }
+}

@@ -83,6 +83,15 @@ fn a_lost_last_segment_is_skipped_only_after_a_clean_stop() {
 }
 
 #[test]
+fn a_sealed_segment_is_never_taken_for_the_last_one() {
+    let (folder, position) = log(6);
+    fs::remove_file(&files(folder.path())[2]).unwrap();
+    for position in [None, Some(&position)] {
+        assert!(salvage_segments(folder.path(), position, false).is_none());
+    }
+}
+
+#[test]
 fn a_missing_segment_ends_the_entries_before_it() {
     let (folder, position) = log(9);
     fs::remove_file(&files(folder.path())[1]).unwrap();
