@@ -15,6 +15,8 @@ use rustix::process::geteuid;
 use rustix::system::uname;
 use tempfile::TempDir;
 
+use super::pinned;
+
 /// A temporary directory that is removed when it is dropped, or after its process has died.
 pub struct ScratchDir {
     directory: TempDir,
@@ -64,7 +66,7 @@ fn remove_if_abandoned(path: &Path) -> io::Result<()> {
     // An empty directory may be so new that its process has not locked it yet.
     let has_files = fs::read_dir(path)?.next().is_some();
     if is_own && has_files && directory.try_lock().is_ok() {
-        fs::remove_dir_all(path)?;
+        pinned::remove_dir_all(path)?;
     }
     Ok(())
 }

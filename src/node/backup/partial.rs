@@ -80,12 +80,15 @@ impl PartialFile {
         &self.path
     }
 
-    /// Gives the file to a user, if the file system allows it. Fails only for a failed write.
-    pub(crate) fn give_to(&self, user: FileOwner) -> io::Result<()> {
+    /// Gives the file to the owner of `model`, if the file system allows it. Fails only for a
+    /// failed write.
+    pub(crate) fn give_to_owner_of(&self, model: &Path) -> Result<(), Report> {
+        let Ok(user) = FileOwner::of_path(model) else { return Ok(()) };
+
         // The change of owner syncs too, and its errors are ignored. No test misses this sync: only
         // FUSE and Linux before 4.13 would not report a failed write again in `publish`.
-        if user.would_chown(&self.file.metadata()?) {
-            sync_all(&self.file)?;
+        if self.file.metadata().is_ok_and(|found| user.would_chown(&found)) {
+            sync_all(&self.file).map_err(|why| cannot_write(&self.path, &why))?;
         }
 
         // A network share may refuse this, and the file is good all the same.

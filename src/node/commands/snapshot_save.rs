@@ -175,10 +175,8 @@ async fn save_from_origin(
         (None, Some(backup)) => Some(backup.paths.data_dir.as_path()),
         (None, None) => None,
     };
-    let model = model.filter(|model| !model.as_os_str().is_empty());
-    if let Some(user) = model.and_then(|model| FileOwner::of_path(model).ok()) {
-        tokio::task::block_in_place(|| partial.give_to(user))
-            .map_err(|why| cannot_write(partial.path(), &why))?;
+    if let Some(model) = model.filter(|model| !model.as_os_str().is_empty()) {
+        tokio::task::block_in_place(|| partial.give_to_owner_of(model))?;
     }
 
     // A backup's name has its revision, which is known only once the file is verified.
