@@ -25,8 +25,9 @@ const LARGE_VALUE_BYTES: usize = 8 << 10;
 const LARGE_LISTS: usize = 4;
 /// Connections that change nothing before memory counts as idle.
 const IDLE: Duration = Duration::from_secs(2);
-/// What a start may take: a large store is read before it serves.
-const START_MAX: Duration = Duration::from_secs(60);
+/// The longest time from a start to the first read. etcd reads its whole file before it serves,
+/// which can take over a minute for the large store on its emulated volume.
+const START_MAX: Duration = Duration::from_secs(180);
 
 /// How much is asked.
 #[derive(Clone, Copy, PartialEq, Eq)]
