@@ -2,10 +2,12 @@
 //! [`HangingDisk`] does not answer, a [`LimitedDisk`] lacks features, and a [`CrashingDisk`] kills
 //! the program that changes it.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use parking_lot::Mutex;
 use rustix::fs::{FallocateFlags, fallocate, statvfs};
 
 use crate::support::network::PROGRAMS;
@@ -205,14 +207,24 @@ impl CrashingDisk {
 }
 
 /// Compiles a C file of the project into [`LIBRARY`] in a new folder.
-pub(crate) fn compile(source: &str) -> Folder {
-    let (folder, source) = (Folder::new(), Path::new(env!("CARGO_MANIFEST_DIR")).join(source));
+pub(crate) fn compile(source: &'static str) -> Folder {
+    /// The library of each source. A test with a power cut at each step makes hundreds of disks.
+    static COMPILED: Mutex<BTreeMap<&str, Vec<u8>>> = Mutex::new(BTreeMap::new());
+
+    let folder = Folder::new();
+    let library = folder.path(LIBRARY);
+    let mut compiled = COMPILED.lock();
+    if let Some(bytes) = compiled.get(source) {
+        fs::write(library, bytes).unwrap();
+        return folder;
+    }
+
     let mut compiler = Command::new("cc");
-    compiler
-        .args(["-O2", "-shared", "-fPIC", "-pthread", "-o"])
-        .args([&folder.path(LIBRARY), &source]);
+    compiler.args(["-O2", "-shared", "-fPIC", "-pthread", "-o"]).arg(&library);
+    compiler.arg(Path::new(env!("CARGO_MANIFEST_DIR")).join(source));
     let output = compiler.output().expect("cc is there, as RocksDB needs it");
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    compiled.insert(source, fs::read(library).unwrap());
     folder
 }
 
