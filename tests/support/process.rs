@@ -1,6 +1,7 @@
 //! A process that a test starts, with its log, and the folders, ports and stock
 //! programs that processes need.
 
+use std::collections::VecDeque;
 use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::ops::Range;
@@ -21,6 +22,8 @@ use crate::support::wait::until;
 /// The ports that servers get.
 const PORTS: Range<u16> = 10_000..30_000;
 const PORTS_IN_BLOCK: u16 = 100;
+/// The most blocks that one process reserves. Without root, six tests share the 200 blocks.
+const MAX_BLOCKS: usize = 30;
 
 /// The part of each log that a failed test prints.
 const PRINTED_LINES: usize = 100;
@@ -242,10 +245,23 @@ pub(crate) fn free_ports<const N: usize>() -> [u16; N] {
         loop {
             match block.find(|port| is_free(*port)) {
                 Some(port) => return port,
-                None => *block = reserve_ports(),
+                None => *block = next_block(),
             }
         }
     })
+}
+
+/// Returns a new block of ports, or after [`MAX_BLOCKS`] the one that was used longest ago. Only a
+/// test that starts hundreds of clusters in turn gets that far.
+fn next_block() -> Range<u16> {
+    static RESERVED: Mutex<VecDeque<Range<u16>>> = Mutex::new(VecDeque::new());
+    let mut reserved = RESERVED.lock();
+    if reserved.len() < MAX_BLOCKS {
+        reserved.push_back(reserve_ports());
+    } else {
+        reserved.rotate_left(1);
+    }
+    reserved.back().expect("a block is reserved").clone()
 }
 
 /// Reserves a block of ports until this process ends. The lock is an abstract socket: like a port,
