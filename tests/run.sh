@@ -26,6 +26,8 @@ limit=3m at_once=8
 # Beyond this number, a test starts only when a core is idle.
 unconditional=3
 [[ $tier != test && -z ${BUSY:-} ]] || unconditional=1000
+# With a power cut at each step, a test starts its members hundreds of times.
+[[ $tier = test || -z ${KAT_FULL:-} ]] || limit=2h
 [[ -z ${KAT_SLOW:-}${KAT_HOLDS:-} && ${SEED:-} != *..* ]] || limit=48h
 network='link set lo up
 link add eth0 type veth peer name nowhere

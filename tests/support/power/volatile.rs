@@ -79,6 +79,21 @@ pub(crate) fn with_power_cuts(count: usize, mut procedure: impl FnMut(Cut) -> us
     }
 }
 
+/// [`with_power_cuts`] for a procedure that mostly waits, and has its own members in each run.
+/// Three runs go on at a time.
+pub(crate) fn with_parallel_power_cuts(count: usize, procedure: impl Fn(Cut) -> usize + Sync) {
+    let steps = procedure(Cut::AFTERWARDS);
+    for cuts in Cut::among(steps, count).chunks(3) {
+        std::thread::scope(|scope| {
+            for cut in cuts {
+                // A panic prints the name of its thread, and so tells which cut has failed.
+                let thread = std::thread::Builder::new().name(format!("{cut:?}"));
+                thread.spawn_scoped(scope, || procedure(*cut)).unwrap();
+            }
+        });
+    }
+}
+
 /// A disk for one run of a procedure.
 pub(crate) struct VolatileDisk {
     cut: Cut,

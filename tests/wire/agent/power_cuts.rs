@@ -9,7 +9,7 @@ use super::joining::members;
 use super::restores::save_and_stop;
 use super::{Host, Process, UID, block_on, connect, until, value};
 use crate::support::node::{B, node, token};
-use crate::support::power::{Cut, VolatileDisk, with_power_cuts};
+use crate::support::power::{Cut, VolatileDisk, with_parallel_power_cuts, with_power_cuts};
 
 const LEADS: &str = "Became leader: node-a";
 /// The directories of a host's first node: its data, and its backups.
@@ -113,7 +113,7 @@ fn a_repeated_join_names_the_start_that_restores_the_quorum() {
 
 #[test]
 fn a_join_survives_a_power_cut() {
-    with_power_cuts(4, |cut| {
+    with_parallel_power_cuts(4, |cut| {
         let host = Host::for_nodes("home");
         let _first = host.init();
         put(&host.endpoint(), "colour", "red");
@@ -186,7 +186,7 @@ fn a_restore_on_a_new_machine_survives_a_power_cut() {
 
 #[test]
 fn a_recovery_survives_a_power_cut() {
-    with_power_cuts(3, |cut| {
+    with_parallel_power_cuts(3, |cut| {
         let host = Host::for_nodes("home");
         let mut first = host.init();
         let mut second = node(&host, B).join();
@@ -212,7 +212,7 @@ fn a_recovery_survives_a_power_cut() {
 
 #[test]
 fn a_rotation_of_the_ca_survives_a_power_cut() {
-    with_power_cuts(3, |cut| {
+    with_parallel_power_cuts(3, |cut| {
         let host = Host::for_nodes("home");
         let mut text = fs::read_to_string(host.path("cluster.kat")).unwrap();
         text.push_str("  etcdPeerURLs: [\"https://127.0.0.1\"]\n");
