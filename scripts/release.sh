@@ -51,6 +51,9 @@ sh tests/release.sh dist "$peers"
 for suite in systemd suites robustness kubernetes helm; do once make $suite PROGRAM="$shipped"; done
 make dist ARCH=arm64
 bash tests/arm64.sh dist "$shipped" "$peers"
+
+# `make chart` installs Helm. A resumed release has skipped it, and may have a new build directory.
+make chart
 PATH=$target/helm/bin:$PATH helm package deploy/helm/kat --destination dist
 
 # SHA256SUMS comes last, and shows that all steps have passed.

@@ -7,12 +7,14 @@ use std::process::Command;
 use crate::support::process::{Folder, run};
 
 /// A mock step. It logs its name, fails if that is `FAILING`, and edits the checkout if it is
-/// `EDITING`. As `make image`, it also writes the shipped program and a package.
+/// `EDITING`. As `make image`, it also writes the shipped program and a package. As
+/// `make chart`, it installs Helm, which no earlier step has left in the build directory.
 const STEP: &str = r#"#!/bin/sh
 step=${0##*/}
 [ "$step" != make ] || step=$1
 printf '%s ' "$step" >>../steps
 [ "$step" != image ] || { echo $$ >../shipped && touch dist/package; }
+[ "$step" != chart ] || install -D "$0" ../target/helm/bin/helm
 [ "$step" != "${EDITING:-}" ] || touch edited
 [ "$step" != "${FAILING:-}" ]
 "#;
@@ -40,7 +42,7 @@ impl Checkout {
     /// Returns a checkout whose release has failed in the step `robustness`.
     fn after_failure() -> Self {
         let checkout = Self(Folder::new());
-        for mock in ["bin/make", "bin/helm", ".ci/run", "tests/release.sh", "tests/arm64.sh"] {
+        for mock in ["bin/make", ".ci/run", "tests/release.sh", "tests/arm64.sh"] {
             let path = checkout.0.path("checkout").join(mock);
             fs::create_dir_all(path.parent().unwrap()).unwrap();
             fs::write(&path, STEP).unwrap();
@@ -66,7 +68,7 @@ impl Checkout {
 
     /// Runs the script with these variables, and returns the steps that it has run.
     fn release(&self, variables: &str) -> Result<String, String> {
-        let script = r#"sh "$SOURCE/scripts/release.sh" target peers ../shipped"#;
+        let script = r#"sh "$SOURCE/scripts/release.sh" ../target peers ../shipped"#;
         let line = format!(": >../steps && PATH=bin:$PATH {variables} {script}");
         let has_passed = self.shell(&line).status().unwrap().success();
         assert_eq!(self.0.path("checkout/dist/SHA256SUMS").exists(), has_passed);
@@ -78,7 +80,7 @@ impl Checkout {
 #[test]
 fn a_release_resumes_at_the_step_that_failed() {
     let checkout = Checkout::after_failure();
-    let rest = "kubernetes helm dist arm64.sh helm ";
+    let rest = "kubernetes helm dist arm64.sh chart helm ";
     assert_eq!(checkout.release(""), Ok(format!("release.sh robustness {rest}")));
     assert_eq!(checkout.release(""), Ok(format!("{UNTIL_ROBUSTNESS}{rest}")), "a new release");
 }
@@ -111,7 +113,7 @@ fn a_step_does_not_count_if_the_checkout_changed_while_it_ran() {
 
 #[test]
 fn a_release_fails_if_the_checkout_changed_during_the_last_build() {
-    let steps = "release.sh robustness kubernetes helm dist arm64.sh helm ";
+    let steps = "release.sh robustness kubernetes helm dist arm64.sh chart helm ";
     assert_eq!(Checkout::after_failure().release("EDITING=dist"), Err(steps.into()));
 }
 
