@@ -149,6 +149,7 @@ test: STOCK_TARGETS := $(PEERS)/etcd $(PEERS)/etcdctl $(PEERS)/etcdutl
 test-more: STOCK_TARGETS := peers
 test test-more: libraries
 	@echo '==> building the tests'
+	@mkdir -p '$(TARGET)'
 	@$(LINKED) $(call meanwhile,$(STOCK_TARGETS),the tests that need stock etcd will be skipped) \
 		KAT_RUSTC_WRAPPER="$$RUSTC_WRAPPER" RUSTC_WRAPPER="$$PWD/tests/rustc.sh" \
 		cargo test --lib --test tidy --test wire $(if $(filter test-more,$@),--test sim) \

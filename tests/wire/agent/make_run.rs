@@ -1,4 +1,5 @@
-//! What `make run` passes to cargo, and which program it starts. cargo and the program are mocks.
+//! How `make run` and `make test` call cargo, and which program `make run` starts. cargo and the
+//! program are mocks.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
@@ -14,14 +15,14 @@ mkdir -p "$CARGO_TARGET_DIR/$profile" && cd "$CARGO_TARGET_DIR/$profile"
 printf '#!/bin/sh\necho %s\n' $profile >kat-agent && chmod +x kat-agent
 "#;
 
-/// Runs `make run` with an argument, and returns its output. It fetches no library.
-fn make_run(folder: &Folder, argument: &str) -> String {
+/// Returns a call of make in which a script stands for cargo. It fetches no library.
+fn make(folder: &Folder, cargo: &str) -> Command {
     for (name, script) in [
-        ("mocks/cargo", CARGO),
+        ("mocks/cargo", cargo),
         ("mocks/etcdctl", ""),
         ("new/protoc-35", "echo libprotoc 35.1"),
         ("include/google/protobuf/descriptor.proto", ""),
-        ("target/libraries/env", ""),
+        ("libraries/env", ""),
     ] {
         let path = folder.path(name);
         fs::create_dir_all(path.parent().unwrap()).unwrap();
@@ -30,13 +31,21 @@ fn make_run(folder: &Folder, argument: &str) -> String {
     }
 
     let path = format!("{}:{}", folder.path("mocks").display(), std::env::var("PATH").unwrap());
-    run(Command::new("make")
-        .args(["--silent", "--assume-old=libraries", "deps", "run", argument])
+    let mut command = Command::new("make");
+    command
+        .args(["--silent", "--assume-old=libraries"])
+        .arg(format!("LIBRARIES={}", folder.path("libraries").display()))
         .current_dir(env!("CARGO_MANIFEST_DIR"))
         .env_remove("MAKEFLAGS")
         .env("PATH", path)
         .env("PROTOC", folder.path("new/protoc-35"))
-        .env("CARGO_TARGET_DIR", folder.path("target")))
+        .env("CARGO_TARGET_DIR", folder.path("target"));
+    command
+}
+
+/// Runs `make run` with an argument, and returns its output.
+fn make_run(folder: &Folder, argument: &str) -> String {
+    run(make(folder, CARGO).args(["deps", "run", argument]))
 }
 
 #[test]
@@ -55,4 +64,15 @@ fn the_printed_path_finds_the_program_of_the_last_run() {
 fn a_current_protoc_reaches_cargo_only_through_the_path() {
     let output = make_run(&Folder::new(), "RELEASE=0");
     assert!(output.contains("PROTOC=; libprotoc 35.1"), "{output}");
+}
+
+#[test]
+fn make_test_starts_cargo_without_a_build_directory() {
+    let folder = Folder::new();
+    // The mock fails, so that no test runs. `help` stands for the build of stock etcd.
+    let mut make = make(&folder, "echo cargo has started >&2; exit 1");
+    let output = make.args(["test", "STOCK_TARGETS=help"]).output().unwrap();
+
+    let said = String::from_utf8_lossy(&output.stderr);
+    assert!(said.contains("cargo has started"), "{said}");
 }
