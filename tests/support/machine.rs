@@ -117,13 +117,24 @@ impl Machine {
         process.wait_for(text);
         process
     }
+
+    /// Returns the process of the service, if it still runs.
+    fn service(&self) -> Option<Pid> {
+        let written = fs::read_to_string(self.folder.path("upper/var/service.pid")).ok()?;
+        let pid: u32 = written.trim().parse().ok()?;
+
+        // If the service has ended, a process of another test may have got its pid.
+        let mounts = |pid: u32| fs::read_link(format!("/proc/{pid}/ns/mnt")).ok();
+        if mounts(pid)? != mounts(self.keeper.id())? {
+            return None;
+        }
+        Pid::from_raw(pid.try_into().ok()?)
+    }
 }
 
 impl Drop for Machine {
     fn drop(&mut self) {
-        if let Ok(service) = fs::read_to_string(self.folder.path("upper/var/service.pid"))
-            && let Some(service) = service.trim().parse().ok().and_then(Pid::from_raw)
-        {
+        if let Some(service) = self.service() {
             kill_process(service, Signal::KILL).ok();
         }
         self.keeper.kill().ok();

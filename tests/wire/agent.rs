@@ -23,6 +23,7 @@ mod joining;
 mod keys;
 mod late;
 mod leaving;
+mod machines;
 mod make_run;
 mod migration_manual;
 mod moves;
