@@ -17,6 +17,7 @@ use crate::messages::{Announcement, ClaimantInfo};
 use crate::statefulset::StatefulSet;
 use crate::turns::State;
 use kat_core::replica::{Clock, Identity, Replica};
+use kat_proto::ids::MemberId;
 
 /// The idle timeout of a store transfer during a repair: how long the sending member may send
 /// nothing. It is long because the sender's disk may be slow.
@@ -39,6 +40,8 @@ pub struct Beacon {
     is_empty: AtomicBool,
     /// The peer URLs of the members that most recently called this member while it was closed.
     callers: Mutex<Vec<String>>,
+    /// The ID for which another member has last taken this process, if that is not its member's.
+    called_as: Mutex<Option<MemberId>>,
     /// One permit: only one outgoing store transfer runs at a time, and further ones are refused.
     pub(crate) transfers: Arc<Semaphore>,
     /// One permit: the leader handles one replacement request or scaling step at a time. Other
@@ -91,6 +94,7 @@ impl Beacon {
             seed: hex::encode(seed),
             is_empty: AtomicBool::new(false),
             callers: Mutex::default(),
+            called_as: Mutex::default(),
             transfers: Arc::new(Semaphore::new(1)),
             claims: Semaphore::new(1),
             statefulset: OnceLock::new(),
@@ -151,6 +155,16 @@ impl Beacon {
             callers.insert(0, url);
             callers.truncate(REMEMBERED_CALLERS_MAX);
         }
+    }
+
+    /// Notes that a member of this cluster has sent this process a request for another member.
+    pub fn on_call_for(&self, member: MemberId) {
+        *self.called_as.lock() = Some(member);
+    }
+
+    /// Returns whether the last request for another member was for this one.
+    pub(crate) fn was_called_as(&self, member: MemberId) -> bool {
+        *self.called_as.lock() == Some(member)
     }
 
     /// Reports from now on that the data directory of this process has no member.

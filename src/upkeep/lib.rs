@@ -5,6 +5,7 @@
 //!   scrub · corruption                    find damage; `hashes` compares for both
 //!   scale                                 a pod: bootstraps, joins, or leaves
 //!   repair                                the damaged member: closes, fetches a store, or rejoins
+//!   readmission                           a removed member that an operator has added again
 //!   states · replacement · old_cluster    both sides of the calls between members
 //!   turns · succession · sizing           the decisions, as pure functions
 //!   host · network · beacon · messages    the world; `statefulset` for Kubernetes
@@ -41,6 +42,9 @@
 //!   healthy quorum, both after this removal and after the last one.
 //! - **A pod sets the files of its member aside.** A raft leader has confirmed the removal of the
 //!   member, the cluster serves, and the replica count includes the pod.
+//! - **A removed member that is started with `--initial-cluster-state=existing` sets its files
+//!   aside.** A quorum of the others lists a new member in its place, and reaches this process at
+//!   that member's peer URL.
 //! - **A node removes a joining learner.** The learner has never started, and has received nothing
 //!   for 10 minutes.
 //! - **A repair replaces a store.** A majority confirms the cluster and its history, and no damage
@@ -71,6 +75,7 @@ mod host;
 pub mod messages;
 mod network;
 pub mod old_cluster;
+pub mod readmission;
 pub mod repair;
 pub mod replacement;
 pub mod scale;

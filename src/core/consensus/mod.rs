@@ -100,7 +100,6 @@ pub(crate) use self::rebase::{build_rebase_batch, check_log_without_store};
 pub(crate) use self::remains::replay_salvaged_entries;
 pub(crate) use self::retention::CATCH_UP_LOG_BYTES_MAX;
 pub use self::retention::Retention;
-pub use self::rows::GENERATION_ROW;
 pub use self::rows::{
     FAMILIES, Identity, RaftLogError, former_clusters, generation, identity, last_entry,
     rename_cluster,

@@ -31,7 +31,7 @@ pub(super) const ENTRIES_FAMILY: Family = Family(0);
 pub(super) const META_FAMILY: Family = Family(1);
 /// The key of the log's metadata row that names the store generation (a numbered store directory)
 /// in use.
-pub const GENERATION_ROW: &[u8] = b"state";
+pub(super) const GENERATION_ROW: &[u8] = b"state";
 
 /// An error for a raft log that is damaged or does not match the store.
 #[derive(Debug, thiserror::Error)]

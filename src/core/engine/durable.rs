@@ -1,8 +1,7 @@
 //! [`SyncedEndFile`]: a file beside the raft log that says how far the log was synced.
 //!
 //! A log whose end the disk has lost looks like a log with a torn write. This file distinguishes
-//! the two. Another thread writes it after the log's fsync, so it is a lower bound. It remains a
-//! lower bound while an earlier release, which ignores the file, appends to the log.
+//! the two. Another thread writes it after the log's fsync, so it is a lower bound.
 //!
 //! The file is a CRC-32C and a length-delimited message, padded to whole sectors. It is overwritten
 //! in place. Without a valid one, a log is judged by its own records alone.
@@ -34,9 +33,9 @@ pub(super) struct SyncedEndFile {
     /// The synced position of a log in segments; `None` for a log on RocksDB.
     #[prost(message, optional, tag = "2")]
     pub(super) position: Option<SyncedPosition>,
-    /// Set by a clean shutdown: a checksum of RocksDB's `IDENTITY` and `CURRENT` files, which every
-    /// later startup changes, in any release. While the checksum matches, the log has no records
-    /// after the recorded position.
+    /// Set by a clean shutdown, and removed by the next startup: the log has no records after the
+    /// recorded position. Releases up to 0.7.0 did not remove it, so it counts only while it equals
+    /// `manifest_generation_checksum`, which each of their starts has changed.
     #[prost(fixed32, optional, tag = "3")]
     pub(super) stopped: Option<u32>,
     /// Set by a clean shutdown of a log on RocksDB: the log's last key and its metadata rows.
@@ -77,6 +76,11 @@ pub(super) struct MetadataRow {
 }
 
 impl SyncedEndFile {
+    /// Returns the record of a running log that is synced up to `position`.
+    pub(super) fn at(position: SyncedPosition) -> SyncedEndFile {
+        SyncedEndFile { position: Some(position), ..SyncedEndFile::default() }
+    }
+
     /// Reads the file from a log's directory. Returns `None` if it is missing or invalid.
     pub(super) fn read(directory: &Path) -> Option<SyncedEndFile> {
         let mut bytes = Vec::new();

@@ -3,8 +3,7 @@
 //! A member has two engines, each in its own directory. The log engine syncs every batch. The
 //! state engine has no write-ahead log, because the raft log serves as one; it becomes durable by
 //! atomic flushes of all its families. The state engine is [`Rocks`]. The log engine (`raft_log/`)
-//! starts on RocksDB too, and later moves to append-only files (`segments/`). Tests use [`Memory`],
-//! which can simulate a crash.
+//! has append-only files (`segments/`). Tests use [`Memory`], which can simulate a crash.
 //!
 //! - A batch is atomic, and batches take effect in the order in which they are written.
 //! - After a crash an engine holds exactly a prefix of its batches. With a write-ahead log, that
@@ -31,6 +30,8 @@ mod headroom;
 mod memory;
 mod merge;
 mod messages;
+#[cfg(test)]
+mod old_log;
 pub mod pinned;
 pub mod planted;
 mod prefetch;
@@ -64,7 +65,7 @@ pub use self::generations::{
 };
 pub use self::memory::Memory;
 pub use self::messages::SystemError;
-pub use self::raft_log::{LogFileState, RaftLog};
+pub use self::raft_log::RaftLog;
 pub use self::reports::{CHECK_MOUNT, engine_failure};
 pub use self::rocks::Rocks;
 pub use self::scratch::ScratchDir;
@@ -298,16 +299,6 @@ pub trait Engine: Send + Sync {
         self.write_synced(batch);
         Ok(())
     }
-
-    /// Returns whether [`Engine::upgrade`] has work to do, and enough disk space for it.
-    fn can_upgrade(&self) -> bool {
-        false
-    }
-
-    /// Moves the rows into a newer file format, which earlier releases cannot read: the raft log
-    /// moves from RocksDB to segment files. Reads and writes continue meanwhile. One thread at a
-    /// time may call it.
-    fn upgrade(&self) {}
 }
 
 /// A read-only, point-in-time view of an engine. Rows that are deleted later keep their disk space
@@ -334,4 +325,4 @@ pub trait Frozen {
 
 // The names that release 0.5.0 has for these types.
 #[doc(hidden)]
-pub use self::{LogFileState as Guarded, ScrubError as Flaw};
+pub use self::ScrubError as Flaw;

@@ -26,31 +26,22 @@ use super::rocks_options::{db_options, family_descriptors, long_scan_options, sc
 use super::scratch::ScratchDir;
 use super::scrub::{ScrubError, Throttle};
 use super::space::free_bytes;
-use super::wal::{self, SyncMark, TornWrite};
+use super::wal::{self, TornWrite};
 use super::{
     Batch, Change, Damage, Engine, Family, Frozen, Options, SpanRoom, Visit, VisitValue,
     rocks_files, saved,
 };
 
-/// The total SST size, in bytes, above which `discard` only deletes whole files. A range tombstone
-/// for the oldest rows is flushed with the newest ones, so their file overlaps all others. RocksDB
-/// would then rewrite the whole retained raft log after each truncation.
-const RANGE_DELETE_SST_BYTES_MAX: u64 = 32 << 20;
-
 /// The wording, in errors, for a file that another program has deleted or emptied.
 const LOST_FILE_TEXT: &str = "missing or truncated";
 
-/// A storage engine on RocksDB. It holds the store, and the raft log until that moves to segments.
+/// A storage engine on RocksDB. It holds the store, and reads the raft log of earlier releases.
 pub struct Rocks {
     pub(super) db: DB,
     pub(super) options: Options,
     /// The engine's directory. Dropped after `db`, which opens its files through it.
     pub(super) directory: Directory,
-    buffered: WriteOptions,
-    synced: WriteOptions,
-    /// The marker for the next batch, which records how far the write-ahead log is synced. With a
-    /// write-ahead log, this lock also serializes writers.
-    mark: Mutex<SyncMark>,
+    writes: WriteOptions,
     failure: FirstFailure,
     misses: CacheMissDetector,
     pub(super) is_damaged: AtomicBool,
@@ -73,35 +64,23 @@ impl Rocks {
     /// Fails with [`Damage`] if the files are locked, corrupt or unreadable. The only damage that
     /// opening repairs is a torn write from a power cut.
     pub fn open(path: &Path, options: Options) -> Result<Rocks, Damage> {
-        Rocks::open_locked(path, options, Some(lock_directory(path)?))
-    }
+        assert!(!options.wal, "an engine with a write-ahead log is only read");
+        let lock = lock_directory(path)?;
 
-    /// Opens the engine like `open`, in a directory that is already locked. `lock` is the lock for
-    /// the engine to hold, or `None` if the caller keeps it.
-    pub(super) fn open_locked(
-        path: &Path,
-        options: Options,
-        lock: Option<File>,
-    ) -> Result<Rocks, Damage> {
         // Torn writes are removed first, because RocksDB cannot tell them from damage (`wal.rs`).
         for torn in wal::find_torn_writes(path, options.wal)? {
             torn.remove()?;
         }
 
         let directory = open_directory(path)?;
-        // An engine with a write-ahead log is the raft log. Only a store compacts in steps.
-        let mut compactions = if options.wal {
-            CompactionMode::Automatic
-        } else {
-            CompactionMode::for_startup(free_bytes(path))
-        };
+        let mut compactions = CompactionMode::for_startup(free_bytes(path));
         let families = family_descriptors(options, compactions == CompactionMode::Automatic);
-        let db = db_options(path, options.wal)
+        let db = db_options(path)
             .and_then(|tuning| DB::open_cf_descriptors(&tuning, &directory.stable, families))
             .map_err(|why| to_open_error(&directory, &why))?;
         pinned::remove_file(path.join(SUSPECT_MARKER_FILE)).ok();
 
-        let rocks = Rocks::new(db, directory, options, lock);
+        let rocks = Rocks::new(db, directory, options, Some(lock));
         // The size of the tables, which decides the mode, is known only now.
         if compactions == CompactionMode::Suspended {
             rocks.update_compaction_mode(&mut compactions);
@@ -148,7 +127,7 @@ impl Rocks {
             Some(mirror.map_err(|why| Damage::Io(format!("{}: {why}", path.display())))?)
         };
         let files = preview.as_ref().map_or(path, ScratchDir::path);
-        let db = db_options(path, options.wal)
+        let db = db_options(path)
             .and_then(|tuning| {
                 let families = family_descriptors(options, false);
                 DB::open_cf_descriptors_read_only(&tuning, files, families, false)
@@ -206,20 +185,12 @@ impl Rocks {
         linked.map_err(std::io::Error::other)
     }
 
-    /// Returns the sequence number up to which all batches are durable.
-    pub(super) fn synced_sequence(&self) -> u64 {
-        self.mark.lock().synced
+    /// Returns the sequence number of the last row that was written.
+    pub(super) fn last_sequence(&self) -> u64 {
+        self.db.latest_sequence_number()
     }
 
-    /// Returns the last key of a family.
-    pub(super) fn last_key(&self, family: Family) -> Option<Vec<u8>> {
-        let mut rows = self.db.raw_iterator_cf_opt(self.family_handle(family), scan_options(None));
-        rows.seek_to_last();
-        self.unwrap_or_fail(rows.status());
-        rows.key().map(<[u8]>::to_vec)
-    }
-
-    /// Flushes all memtables to SST files. No earlier write-ahead log is needed afterwards.
+    /// Flushes all memtables to SST files.
     pub(super) fn flush_memtables(&self) {
         let mut options = FlushOptions::default();
         options.set_wait(true);
@@ -228,7 +199,7 @@ impl Rocks {
 
     /// Returns the path of an SST file, MANIFEST or `CURRENT` file that is missing or too
     /// short.
-    pub(super) fn find_lost_file(&self) -> Option<PathBuf> {
+    fn find_lost_file(&self) -> Option<PathBuf> {
         let find = || {
             let tables = self.db.live_files().unwrap_or_default().into_iter();
             rocks_files::first_lost_file(
@@ -244,14 +215,8 @@ impl Rocks {
         Some(self.directory.with_configured_path(&lost.to_string_lossy()).into())
     }
 
-    /// Returns whether the memtables have rows whose write-ahead log was deleted or emptied.
-    pub(super) fn has_lost_wal(&self) -> bool {
-        let has_rows = || self.sum_property("rocksdb.num-entries-active-mem-table") > 0;
-        has_rows() && rocks_files::is_wal_lost(&self.directory.stable) && has_rows()
-    }
-
-    /// Checks an engine without a write-ahead log for deleted or truncated files. If a file is
-    /// lost, saves a copy of all rows beside the engine (`saved.rs`) and panics.
+    /// Checks for deleted or truncated files. If a file is lost, saves a copy of all rows beside
+    /// the engine (`saved.rs`) and panics.
     pub(super) fn check_lost_files(&self) {
         let _guarding = self.guarding.lock();
         if let Err(changed) = self.directory.check() {
@@ -266,11 +231,7 @@ impl Rocks {
         // member stops.
         let why = format!("{} is {LOST_FILE_TEXT}", file.display());
         tracing::error!(event = "store_saving", "{why}: saving the store; do not stop the member");
-        match saved::write_rescue_copy(
-            self,
-            &self.directory.path,
-            Options { wal: false, ..self.options },
-        ) {
+        match saved::write_rescue_copy(self, &self.directory.path, self.options) {
             Ok(copy) => {
                 let text = format!("file lost: {why}; saved {}", copy.display());
                 self.failure.record_and_panic(Cause::FileLost.with(text))
@@ -283,36 +244,14 @@ impl Rocks {
         }
     }
 
-    /// Deletes all rows of a column family whose keys have eight bytes, and frees their space.
-    pub(super) fn clear_family(&self, family: Family) {
-        self.unwrap_or_fail(self.db.delete_file_in_range_cf(
-            self.family_handle(family),
-            &[][..],
-            &[0xff; 8],
-        ));
-        self.write_synced(Batch::deleting_up_to(family, &[0xff; 8]));
-        self.compact();
-    }
-
-    /// Wraps an open database, and prepares its write options and its sync mark.
     fn new(db: DB, directory: Directory, options: Options, lock: Option<File>) -> Rocks {
-        let mut buffered = WriteOptions::default();
-        buffered.disable_wal(!options.wal);
-        let mut synced = WriteOptions::default();
-        synced.set_sync(true);
-
-        // Opening has flushed and synced all earlier writes.
-        let mark = SyncMark {
-            key: rocks_files::identity_checksum(&directory.stable),
-            synced: db.latest_sequence_number(),
-        };
+        let mut writes = WriteOptions::default();
+        writes.disable_wal(true);
         Rocks {
             db,
             options,
             directory,
-            buffered,
-            synced,
-            mark: Mutex::new(mark),
+            writes,
             failure: FirstFailure::default(),
             misses: CacheMissDetector::default(),
             is_damaged: AtomicBool::new(false),
@@ -336,28 +275,6 @@ impl Rocks {
             .collect()
     }
 
-    /// Writes a batch atomically, and panics on an error. `mark` goes only into the write-ahead
-    /// log.
-    fn write_batch(&self, batch: Batch, options: &WriteOptions, mark: Option<SyncMark>) {
-        let families = self.family_handles();
-        let mut rows = WriteBatch::with_capacity_bytes(batch.bytes() + 8 * batch.len() + 64);
-        if let Some(mark) = mark {
-            rows.put_log_data(mark.encode());
-        }
-        for (family, change) in batch.changes() {
-            let family = families[usize::from(family.0)];
-            match change {
-                Change::Put(key, value) => rows.put_cf(family, key, value),
-                Change::Delete(key) => rows.delete_cf(family, key),
-                Change::DeleteRange(from, to) => rows.delete_range_cf(family, from, to),
-            }
-        }
-
-        // Freed before the memtable makes a third copy.
-        drop(batch);
-        self.unwrap_or_fail(self.db.write_opt(rows, options));
-    }
-
     pub(super) fn unwrap_or_fail<T>(&self, outcome: Result<T, Error>) -> T {
         outcome.unwrap_or_else(|why| {
             let text = self.directory.with_configured_path(why.as_ref());
@@ -366,7 +283,7 @@ impl Rocks {
     }
 
     fn panic_on_disk_error(&self, why: &str, is_damage: bool) -> ! {
-        if (is_damage || is_failed_read(why)) && !self.options.wal && self.lock.is_some() {
+        if (is_damage || is_failed_read(why)) && self.lock.is_some() {
             pinned::write(&self.directory.path.join(SUSPECT_MARKER_FILE), "").ok();
         }
         self.failure.classify_and_panic(&self.directory.path, &why, is_damage)
@@ -450,45 +367,43 @@ impl Engine for Rocks {
     }
 
     fn write(&self, batch: Batch) {
-        if self.options.wal {
-            let mark = self.mark.lock();
-            self.write_batch(batch, &self.buffered, Some(*mark));
-        } else {
-            self.write_batch(batch, &self.buffered, None);
+        let families = self.family_handles();
+        let mut rows = WriteBatch::with_capacity_bytes(batch.bytes() + 8 * batch.len() + 64);
+        for (family, change) in batch.changes() {
+            let family = families[usize::from(family.0)];
+            match change {
+                Change::Put(key, value) => rows.put_cf(family, key, value),
+                Change::Delete(key) => rows.delete_cf(family, key),
+                Change::DeleteRange(from, to) => rows.delete_range_cf(family, from, to),
+            }
         }
+
+        // Freed before the memtable makes a third copy.
+        drop(batch);
+        self.unwrap_or_fail(self.db.write_opt(rows, &self.writes));
     }
 
-    fn write_synced(&self, batch: Batch) {
-        assert!(self.options.wal, "an engine without a write-ahead log is flushed");
-        let mut mark = self.mark.lock();
-        self.write_batch(batch, &self.synced, Some(*mark));
-        mark.synced = self.db.latest_sequence_number();
+    fn write_synced(&self, _batch: Batch) {
+        unreachable!("an engine without a write-ahead log is flushed");
     }
 
     fn flush(&self) {
-        if self.options.wal {
-            let mut mark = self.mark.lock();
-            self.unwrap_or_fail(self.db.flush_wal(true));
-            mark.synced = self.db.latest_sequence_number();
-            return;
-        }
         // The raft log is truncated after a flush, so a flush must fail if files were lost.
         self.check_lost_files();
         self.flush_memtables();
     }
 
     fn compact(&self) {
-        // A rewrite of a damaged table would fail all writes, so a store reads its tables first.
-        let scrubbed = if self.options.wal { None } else { Some(self.scrub(&mut |_| true)) };
-        if let Some(Err(ScrubError::Damaged(why))) = &scrubbed {
+        // A rewrite of a damaged table would fail all writes, so the tables are read first.
+        let scrubbed = self.scrub(&mut |_| true);
+        if let Err(ScrubError::Damaged(why)) = &scrubbed {
             let event = "defragmentation_refused";
             tracing::error!(event, "the store is damaged, and is not defragmented: {why}");
             return;
         }
 
-        // A rewrite while a frozen view was open leaves deleted rows on the last level. The raft
-        // log discards whole files instead.
-        let includes_last_level = scrubbed == Some(Ok(()));
+        // A rewrite while a frozen view was open leaves deleted rows on the last level.
+        let includes_last_level = scrubbed.is_ok();
         for family in self.options.families {
             self.compact_range(family, None, includes_last_level);
         }
@@ -516,17 +431,6 @@ impl Engine for Rocks {
 
     fn frozen_count(&self) -> u64 {
         self.db.property_int_value("rocksdb.num-snapshots").ok().flatten().unwrap_or(0)
-    }
-
-    fn discard(&self, family: Family, last: &[u8]) {
-        self.unwrap_or_fail(self.db.delete_file_in_range_cf(
-            self.family_handle(family),
-            &[][..],
-            last,
-        ));
-        if self.sum_property("rocksdb.live-sst-files-size") <= RANGE_DELETE_SST_BYTES_MAX {
-            self.write(Batch::deleting_up_to(family, last));
-        }
     }
 
     fn freeze(&self) -> Box<dyn Frozen + '_> {

@@ -65,14 +65,6 @@ pub(super) fn first_lost_file(
     None
 }
 
-/// Returns whether the write-ahead log is missing or emptied. Call only if it should hold rows.
-pub(super) fn is_wal_lost(directory: &Path) -> bool {
-    wal_files(directory).is_ok_and(|files| {
-        files.iter().all(|path| is_missing_or_shorter(path, 1))
-            || files.iter().any(|it| starts_with_zeros(it))
-    })
-}
-
 /// Lists the files of the write-ahead log, the oldest first.
 pub(super) fn wal_files(directory: &Path) -> io::Result<Vec<PathBuf>> {
     let mut files = Vec::new();
@@ -101,16 +93,11 @@ fn starts_with_zeros(path: &Path) -> bool {
     File::open(path).and_then(|mut file| file.read_exact(&mut header)).is_ok() && header == [0; 7]
 }
 
-/// Returns a checksum of RocksDB's random `IDENTITY` file, which differs between databases.
-pub(super) fn identity_checksum(directory: &Path) -> u32 {
-    fs::read(directory.join(IDENTITY_FILE)).map_or(0, |identity| crc32c::crc32c(&identity))
-}
-
 /// Returns a number that changes whenever a database is opened for writing, which begins a new
-/// MANIFEST.
-pub(super) fn manifest_generation_checksum(directory: &Path) -> Option<u32> {
-    let current = fs::read(directory.join(CURRENT_FILE)).ok()?;
-    Some(crc32c::crc32c_append(identity_checksum(directory), &current))
+/// MANIFEST. It also differs between databases, and is 0 without one.
+pub(super) fn manifest_generation_checksum(directory: &Path) -> u32 {
+    let read = |name| fs::read(directory.join(name)).unwrap_or_default();
+    crc32c::crc32c(&[read(IDENTITY_FILE), read(CURRENT_FILE)].concat())
 }
 
 /// Rewrites the `CURRENT` file, if the database has exactly one MANIFEST for it to name.
@@ -135,14 +122,15 @@ pub(super) fn remove_orphan_files(directory: &Path, tables: &BTreeSet<&str>) -> 
     Ok(())
 }
 
-/// Deletes a database from a directory that also has other files.
+/// Deletes the database, if there is one, from a directory that also has other files.
 pub(super) fn remove_database_files(directory: &Path) -> io::Result<()> {
     let mut files = wal_files(directory)?;
     for entry in fs::read_dir(directory)? {
         let entry = entry?;
         let name = entry.file_name().to_string_lossy().into_owned();
-        let starts = [CURRENT_FILE, IDENTITY_FILE, "MANIFEST-", "OPTIONS-"];
-        if name.ends_with(".sst") || starts.iter().any(|start| name.starts_with(start)) {
+        let starts = [CURRENT_FILE, IDENTITY_FILE, "MANIFEST-", "OPTIONS-", "LOCK", "LOG"];
+        let is_table = name.ends_with(".sst") || name.ends_with(".dbtmp");
+        if is_table || starts.iter().any(|start| name.starts_with(start)) {
             files.push(entry.path());
         }
     }

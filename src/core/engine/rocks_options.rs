@@ -19,11 +19,10 @@ use crate::budget;
 /// The bytes that a long scan reads per system call. Other reads fetch one block of 4 KiB.
 const READAHEAD_BYTES: usize = 256 << 10;
 
-/// The size of one memtable in an engine with a write-ahead log. Rows that are deleted before the
-/// flush are never written to an SST file, which covers most of a single member's raft log.
-const LOG_MEMTABLE_BYTES: usize = 4 << 20;
-/// The size of one memtable in the state engine: more than is written between two flushes.
+/// The size of one memtable: more than is written between two flushes. A memory limit scales it
+/// down to no less than `SCALED_MEMTABLE_BYTES_MIN`.
 const STATE_MEMTABLE_BYTES: usize = 16 << 20;
+const SCALED_MEMTABLE_BYTES_MIN: usize = 4 << 20;
 /// The size of each column family's block cache. The store has its own cache for live values.
 const BLOCK_CACHE_BYTES: usize = 8 << 20;
 /// The most SST files kept open, if the descriptor limit allows. A memory limit scales it down to
@@ -47,10 +46,6 @@ const LEVEL0_STALL_TRIGGERS: [i32; 2] = [40, 60];
 const VALUES_LEVEL_MULTIPLIER: f64 = 3.0;
 /// The column family that every RocksDB database has. A store keeps its large values there.
 const DEFAULT_FAMILY: &str = "default";
-/// The size limit of the write-ahead log, which the next startup replays. A log file can be deleted
-/// only when all families are flushed, and a family with few changes never flushes by itself. Above
-/// this size, RocksDB flushes the families that still need the oldest file.
-const WAL_BYTES_MAX: u64 = 32 << 20;
 /// The size at which RocksDB starts a new MANIFEST, which grows with every flush. RocksDB's default
 /// is 1 GiB.
 const MANIFEST_BYTES_MAX: usize = 4 << 20;
@@ -76,18 +71,18 @@ pub(super) fn family_descriptors(
     let families =
         options.families.iter().filter(|name| **name != DEFAULT_FAMILY).chain(&[DEFAULT_FAMILY]);
     families.map(move |family| {
-        let mut tuning = family_options(family, options.wal);
+        let mut tuning = family_options(family);
         tuning.set_disable_auto_compactions(!compacts);
         ColumnFamilyDescriptor::new(*family, tuning)
     })
 }
 
-/// Returns the database-wide options. `wal` says whether the engine has a write-ahead log.
-pub(super) fn db_options(directory: &Path, wal: bool) -> Result<rocksdb::Options, Error> {
+/// Returns the database-wide options.
+pub(super) fn db_options(directory: &Path) -> Result<rocksdb::Options, Error> {
     // The crate has no setters for these two options. With fallocate, a compaction would allocate
     // as much space as it reads, even if all those rows are deleted.
     let waits = statfs(directory).is_ok_and(|found| !SANDBOX_FILE_SYSTEMS.contains(&found.f_type));
-    let text = format!("strict_bytes_per_sync={waits};allow_fallocate={wal}");
+    let text = format!("strict_bytes_per_sync={waits};allow_fallocate=false");
     let mut options = rocksdb::Options::default().get_options_from_string(text)?;
     options.set_bytes_per_sync(if overwrites_in_place(statfs(directory)) {
         EXT4_XFS_WRITEBACK_BYTES
@@ -100,18 +95,17 @@ pub(super) fn db_options(directory: &Path, wal: bool) -> Result<rocksdb::Options
     options.set_paranoid_checks(true);
     options.set_use_adaptive_mutex(false);
     // Without a write-ahead log, only a joint flush keeps the families consistent after a crash.
-    options.set_atomic_flush(!wal);
+    options.set_atomic_flush(true);
 
     // Torn writes were already removed by `wal.rs`, which relies on log files not being recycled.
     // Any corruption that remains is an error.
     options.set_wal_recovery_mode(DBRecoveryMode::TolerateCorruptedTailRecords);
     options.set_recycle_log_file_num(0);
-    options.set_max_total_wal_size(WAL_BYTES_MAX);
     options.set_max_manifest_file_size(MANIFEST_BYTES_MAX);
     // The default of 4 MiB could take the last free space, which the rest of the opening needs.
     options.set_manifest_preallocation_size(0);
 
-    options.set_max_open_files(open_files_max(wal));
+    options.set_max_open_files(open_files_max());
     options.set_writable_file_max_buffer_size(SST_WRITE_BUFFER_BYTES);
     options.set_compaction_readahead_size(COMPACTION_READAHEAD_BYTES);
     options.set_max_background_jobs(2);
@@ -125,8 +119,8 @@ pub(super) fn db_options(directory: &Path, wal: bool) -> Result<rocksdb::Options
     Ok(options)
 }
 
-/// Returns one column family's options. `wal` says whether the engine has a write-ahead log.
-fn family_options(family: &str, wal: bool) -> rocksdb::Options {
+/// Returns one column family's options.
+fn family_options(family: &str) -> rocksdb::Options {
     let mut options = rocksdb::Options::default();
     let mut blocks = BlockBasedOptions::default();
     // A store keeps its large values in the default family.
@@ -145,22 +139,22 @@ fn family_options(family: &str, wal: bool) -> rocksdb::Options {
 
     // The default depends on the build of RocksDB, and each build must read the other's tables.
     options.set_compression_type(DBCompressionType::None);
-    options.set_write_buffer_size(if wal { LOG_MEMTABLE_BYTES } else { state_memtable_bytes() });
+    options.set_write_buffer_size(state_memtable_bytes());
     options.set_max_write_buffer_number(3);
     options.set_arena_block_size(256 << 10);
     options
 }
 
 pub(super) fn state_memtable_bytes() -> usize {
-    budget::scaled(STATE_MEMTABLE_BYTES).max(LOG_MEMTABLE_BYTES)
+    budget::scaled(STATE_MEMTABLE_BYTES).max(SCALED_MEMTABLE_BYTES_MIN)
 }
 
-/// Returns an engine's share of the process's file descriptor limit. The raft log has few tables,
-/// and most descriptors are for clients (`api/listen/limit.rs`).
-fn open_files_max(wal: bool) -> i32 {
+/// Returns an engine's share of the process's file descriptor limit. Most descriptors are for
+/// clients (`api/listen/limit.rs`).
+fn open_files_max() -> i32 {
     let limit = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
     let wanted = budget::scaled(OPEN_FILES_MAX).max(SCALED_OPEN_FILES_MIN) as u64;
-    i32::try_from(wanted.min(limit / if wal { 64 } else { 16 })).expect("it is a small number")
+    i32::try_from(wanted.min(limit / 16)).expect("it is a small number")
 }
 
 /// Returns the read options for a scan, which does not fill the block cache that point reads need.
@@ -188,7 +182,7 @@ mod tests {
     fn only_ext4_and_xfs_get_the_small_chunks_of_writeback() {
         for parent in [std::env::temp_dir(), "/dev/shm".into()] {
             let folder = tempfile::tempdir_in(&parent).unwrap();
-            drop(rocksdb::DB::open(&db_options(folder.path(), false).unwrap(), &folder).unwrap());
+            drop(rocksdb::DB::open(&db_options(folder.path()).unwrap(), &folder).unwrap());
             let files = folder.path().read_dir().unwrap().map(|it| it.unwrap().path());
             let saved = files.filter(|it| it.to_string_lossy().contains("OPTIONS-")).max();
             let saved = std::fs::read_to_string(saved.unwrap()).unwrap();

@@ -58,7 +58,7 @@ fn read_all_rows(
     is_direct: bool,
     throttle: &mut Throttle<'_>,
 ) -> Result<bool, Error> {
-    let mut tuning = db_options(path, options.wal)?;
+    let mut tuning = db_options(path)?;
     tuning.create_if_missing(false);
     tuning.set_use_direct_reads(is_direct);
     tuning.set_max_open_files(SCRUB_OPEN_FILES_MAX);

@@ -5,9 +5,9 @@ use std::path::Path;
 
 use proptest::prelude::*;
 
+use super::old_log::{OPTIONS as LOG, OldLog};
 use super::{Batch, Engine, Family, Memory, Options, Rocks};
 
-const LOG: Options = Options { families: &["rows", "meta"], wal: true };
 const STATE: Options = Options { families: &["rows", "meta"], wal: false };
 const ROWS: Family = Family(0);
 const META: Family = Family(1);
@@ -144,11 +144,11 @@ fn a_state_engine_comes_back_as_it_was_at_its_last_flush() {
 fn damaged(file: &str, damage: impl FnOnce(&mut Vec<u8>)) -> Result<usize, super::Damage> {
     let folder = tempfile::tempdir().unwrap();
     let other = tempfile::tempdir().unwrap();
-    let rocks = Rocks::open(folder.path(), LOG).unwrap();
+    let mut log = OldLog::create(folder.path());
     for row in 0..99 {
-        rocks.write_synced(put(&format!("{row:03}"), &"x".repeat(500)));
+        log.write(&put(&format!("{row:03}"), &"x".repeat(500)), true);
     }
-    rocks.write(put("099", &"x".repeat(50_000)));
+    log.write(&put("099", &"x".repeat(50_000)), false);
     copy(folder.path(), other.path());
     let files = std::fs::read_dir(other.path()).unwrap().map(|file| file.unwrap().path());
     let mut found = files.filter(|path| path.display().to_string().contains(file));
@@ -156,7 +156,7 @@ fn damaged(file: &str, damage: impl FnOnce(&mut Vec<u8>)) -> Result<usize, super
     let mut bytes = std::fs::read(&path).unwrap();
     damage(&mut bytes);
     std::fs::write(&path, bytes).unwrap();
-    Rocks::open(other.path(), LOG).map(|engine| rows(&engine, &[], None).len())
+    Rocks::open_read_only(other.path(), LOG).map(|engine| rows(&engine, &[], None).len())
 }
 
 #[test]
@@ -218,48 +218,6 @@ fn a_flipped_bit_in_the_middle_of_the_log_is_refused() {
 }
 
 #[test]
-fn a_write_ahead_log_stays_small_though_one_family_hardly_grows() {
-    const MIB: usize = 1 << 20;
-    let folder = tempfile::tempdir().unwrap();
-    let rocks = Rocks::open(folder.path(), LOG).unwrap();
-    let value = "x".repeat(MIB / 4);
-    // As a raft log: entries come and go, one row of the other family stays.
-    for index in 0..800u32 {
-        let mut batch = put(&format!("{index:04}"), &value);
-        batch.delete_range(ROWS, b"", format!("{:04}", index.saturating_sub(16)).as_bytes());
-        batch.put(META, b"cut", &index.to_be_bytes());
-        rocks.write(batch);
-    }
-    let files = std::fs::read_dir(folder.path()).unwrap().map(|file| file.unwrap());
-    // RocksDB deletes files in the meantime.
-    let files = files.filter_map(|file| Some((file.path(), file.metadata().ok()?.len())));
-    let files: Vec<_> = files.collect();
-    let sum = |end: &str| {
-        let with_end = files.iter().filter(|(path, _)| path.extension().is_some_and(|e| e == end));
-        with_end.map(|(_, bytes)| usize::try_from(*bytes).unwrap() / MIB).sum::<usize>()
-    };
-    assert!(sum("log") < 80, "200 MiB were written, the next start reads {files:?}");
-    assert!(sum("sst") < 80, "4 MiB are alive in {files:?}");
-}
-
-#[test]
-fn files_of_discarded_rows_are_given_back_without_a_compaction() {
-    const MIB: usize = 1 << 20;
-    let folder = tempfile::tempdir().unwrap();
-    let rocks = Rocks::open(folder.path(), LOG).unwrap();
-    for row in ["1", "2", "3"] {
-        rocks.write(put(row, &"x".repeat(2 * MIB)));
-        // Each has a file of its own.
-        rocks.compact();
-    }
-    let before = rocks.disk_bytes();
-    rocks.discard(ROWS, b"2");
-    let freed = before - rocks.disk_bytes();
-    assert!(freed > 3 * MIB as u64, "{freed} of {before}");
-    assert!(!has(&rocks, "1") && !has(&rocks, "2") && has(&rocks, "3"));
-}
-
-#[test]
 fn a_compaction_frees_the_rows_that_an_earlier_one_kept_for_a_frozen_engine() {
     let folder = tempfile::tempdir().unwrap();
     let rocks = Rocks::open(folder.path(), STATE).unwrap();
@@ -301,25 +259,10 @@ fn a_compaction_leaves_a_damaged_table_alone_and_writes_go_on() {
 }
 
 #[test]
-fn a_long_log_loses_whole_files_and_a_short_one_single_rows() {
-    let folder = tempfile::tempdir().unwrap();
-    let rocks = Rocks::open(folder.path(), LOG).unwrap();
-    for file in 10..30 {
-        rocks.write(put(&format!("{file}a"), "x"));
-        rocks.write(put(&format!("{file}b"), &"x".repeat(2 << 20)));
-        rocks.compact();
-    }
-    rocks.discard(ROWS, b"11a");
-    assert_eq!(["10b", "11a", "11b"].map(|row| has(&rocks, row)), [false, true, true]);
-    rocks.discard(ROWS, b"28a");
-    assert_eq!(["11a", "28a", "28b"].map(|row| has(&rocks, row)), [false, false, true]);
-}
-
-#[test]
 fn a_second_opener_is_told_that_the_engine_is_in_use() {
     let folder = tempfile::tempdir().unwrap();
-    let _first = Rocks::open(folder.path(), LOG).unwrap();
-    assert!(matches!(Rocks::open(folder.path(), LOG), Err(super::Damage::Locked(_))));
+    let _first = Rocks::open(folder.path(), STATE).unwrap();
+    assert!(matches!(Rocks::open(folder.path(), STATE), Err(super::Damage::Locked(_))));
 }
 
 /// The setting is passed as text, so the compiler does not check it.

@@ -1,10 +1,10 @@
-//! Removes the unfinished write that a power cut leaves at the end of RocksDB's
-//! write-ahead log or MANIFEST, before RocksDB opens them.
+//! Removes the unfinished write that a power cut leaves at the end of RocksDB's MANIFEST, or of the
+//! write-ahead log of a raft log that is not yet converted, before RocksDB opens them.
 //!
 //! A power cut keeps any part of what was written since the last sync: a file
 //! may have its full length while sectors in the middle read as zeros. RocksDB
 //! either refuses such a file or drops all that follows the first bad record,
-//! synced or not. To tell the two apart each batch of ours begins with a
+//! synced or not. To tell the two apart each batch of a raft log begins with a
 //! [`SyncMark`], which says up to which sequence number everything was synced when
 //! the batch was written.
 //!
@@ -69,23 +69,15 @@ const PREVIOUS_LOG_NUMBER_TAG: u64 = 9;
 
 /// A marker in each batch of RocksDB's write-ahead log that records how far the log was synced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct SyncMark {
+struct SyncMark {
     /// A number that differs between engines and is known to no client, so that a client's value
     /// cannot be mistaken for a batch.
-    pub(super) key: u32,
+    key: u32,
     /// The sequence number up to which the log was synced before this batch was written.
-    pub(super) synced: u64,
+    synced: u64,
 }
 
 impl SyncMark {
-    /// Encodes the mark as it is stored in the write-ahead log.
-    pub(super) fn encode(self) -> [u8; 12] {
-        let mut bytes = [0; 12];
-        bytes[..4].copy_from_slice(&self.key.to_le_bytes());
-        bytes[4..].copy_from_slice(&self.synced.to_le_bytes());
-        bytes
-    }
-
     /// Decodes the sync mark at the start of a RocksDB write batch, if the batch has one.
     fn from_batch(batch: &[u8]) -> Option<SyncMark> {
         let rows = batch.get(BATCH_HEADER_BYTES..)?.strip_prefix(&SYNC_MARK_TAG)?;

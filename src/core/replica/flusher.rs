@@ -14,7 +14,6 @@ use super::shared::ReplicaState;
 use super::stall::WatchedPart;
 use crate::consensus::CATCH_UP_LOG_BYTES_MAX;
 use crate::engine::Engine;
-use crate::store::SEGMENTS_FORMAT;
 use kat_proto::ids::LogIndex;
 
 /// The longest time for which an applied entry stays unflushed. It bounds the replay after a
@@ -52,14 +51,6 @@ impl Flusher {
         durable: LogIndex,
     ) -> Flusher {
         Flusher { shared, log, durable, in_use: i64::MAX, pause: FLUSH_INTERVAL_MAX }
-    }
-
-    /// Whether the raft log should be upgraded to segment files, which all members now support. The
-    /// store must be flushed first, because its format number makes an earlier release refuse to
-    /// start.
-    pub(super) fn is_log_upgrade_due(&self) -> bool {
-        self.log.can_upgrade()
-            && self.shared.reader.written_storage_format() >= Some(SEGMENTS_FORMAT)
     }
 
     /// Reports to the driver the index that was durable at startup, so that the log is truncated
@@ -101,20 +92,17 @@ impl Flusher {
         flushes.await_items(Some(left))
     }
 
-    /// Flushes the store if entries were applied since the last flush, upgrades the raft log's
-    /// format if that is due, and deletes old stores that snapshots have replaced.
+    /// Flushes the store if entries were applied since the last flush, and deletes old stores that
+    /// snapshots have replaced.
     pub(super) fn flush_and_clean_up(&mut self) {
         let shared = Arc::clone(&self.shared);
         // A nearly full disk shortens the pause, which then doubles back to its maximum.
         self.pause = FLUSH_INTERVAL_MAX.min(2 * self.pause);
 
-        // Read first: the flush then covers the entry that has set the format.
-        let upgrades = self.is_log_upgrade_due();
-
-        // The index is read before the flush too. Entries that are applied during the flush may not
-        // be on disk, and the log must keep them.
+        // The index is read before the flush. Entries that are applied during the flush may not be
+        // on disk, and the log must keep them.
         let applied = shared.progress.applied_index();
-        if applied > self.durable || upgrades {
+        if applied > self.durable {
             let flushing = shared.progress.vitals.watch_for_stall(WatchedPart::Flush);
             if shared.may_skip_syncs.load(Ordering::Relaxed) {
                 // A power cut after a stop must not leave the store ahead of its log.
@@ -131,10 +119,6 @@ impl Flusher {
             if !is_held {
                 self.report_durable_index(free);
             }
-        }
-
-        if upgrades {
-            self.log.upgrade();
         }
 
         // Readers of a store that was replaced may have ended since.

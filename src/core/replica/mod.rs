@@ -124,7 +124,6 @@ pub use self::stall::WatchedPart;
 pub use self::status::Status;
 pub use self::watchers::{OutgoingResponse, WatchOptions, WatchOwner, WatchStream, Watchers};
 pub use self::workers::LOADER;
-pub use crate::consensus::GENERATION_ROW;
 pub use crate::consensus::{
     FAMILIES as LOG_FAMILIES, Identity, Retention, last_entry as last_log_entry,
 };

@@ -156,7 +156,7 @@ pub fn commit(engines: &Engines, fetched: &FetchedStore) -> Result<(), UnusableM
     let FetchedStore { generation, index, term } = *fetched;
     let batch = consensus::build_rebase_batch(&*engines.log, index, term, generation)
         .map_err(damaged_member_error)?;
-    // A separate write: only an ordinary write also names the new store for earlier releases.
+    // A separate write, because `resume` takes only metadata rows.
     engines.log.resume(Batch::default()).map_err(damaged_member_error)?;
     engines.log.write_synced(batch);
     Ok(())

@@ -450,10 +450,6 @@ async fn drive_on_peer_messages(member: Weak<SharedThreadState>, inbox: Inbox) {
 
 /// Flushes the store whenever that is due. Returns the flusher, for the last flush of a stop.
 fn run_flusher_loop(mut flusher: Flusher, shared: &ReplicaState, flushes: &Queue<()>) -> Flusher {
-    // The store must be flushed before the log is upgraded, so a flush is requested at once.
-    if flusher.is_log_upgrade_due() {
-        flushes.wake_receiver();
-    }
     shared.run_unless_crashed(|| flusher.report_initial_durable_index());
 
     // Not a part of the turn, so that it does not delay the last flush of a member that stops.

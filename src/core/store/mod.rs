@@ -135,7 +135,7 @@ pub use rejection::{AuthRejection, Rejection};
 #[doc(hidden)]
 pub use salvage::Losses;
 pub use schema::{ENGINE, FORMAT};
-pub use schema::{GRANTS_FORMAT, MIGRATED_FORMAT, SEGMENTS_FORMAT};
+pub use schema::{GRANTS_FORMAT, MIGRATED_FORMAT};
 pub use view::Pace;
 
 // The names that release 0.5.0 has for these types.

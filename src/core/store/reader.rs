@@ -364,12 +364,6 @@ impl Reader {
         self.shared_store().state.read().members.storage_format()
     }
 
-    /// Returns the storage format that is written in the engine. It lags [`Reader::format`] while
-    /// an entry that raises the format is applied.
-    pub(crate) fn written_storage_format(&self) -> Option<u32> {
-        self.shared_store().written_storage_format()
-    }
-
     /// Active alarms, by type (CORRUPT first, then NOSPACE) and member.
     pub fn alarms(&self) -> Vec<pb::AlarmMember> {
         self.shared_store().state.read().alarms.all()

@@ -75,9 +75,9 @@ pub const FORMAT: u32 = 5;
 /// The storage format of a cluster that was migrated from etcd. Its raft log has entries in etcd's
 /// format, and its store has the row `compatible` until the migration is finished.
 pub const MIGRATED_FORMAT: u32 = 2;
-/// The storage format from which a member keeps its raft log in segment files. The store's rows are
-/// unchanged.
-pub const SEGMENTS_FORMAT: u32 = 3;
+/// The storage format from which releases up to 0.7.0 kept the raft log in segment files. The
+/// store's rows are unchanged.
+pub(super) const SEGMENTS_FORMAT: u32 = 3;
 /// The storage format from which a large row is split into a stub and a compressed value (`rows/`).
 /// Snapshot files have whole rows.
 pub(super) const SPLIT_ROWS_FORMAT: u32 = 4;

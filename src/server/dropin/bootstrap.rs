@@ -109,6 +109,11 @@ impl BootstrapSettings {
         }
     }
 
+    /// Returns whether the flags say that the cluster exists.
+    pub(super) fn is_joining(&self) -> bool {
+        self.is_joining
+    }
+
     /// Returns whether the flags name other members, directly or through SRV records.
     pub(super) fn names_other_members(&self) -> bool {
         self.srv.is_some() || self.members.len() > 1

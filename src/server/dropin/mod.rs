@@ -47,6 +47,7 @@ mod open;
 mod parse;
 mod pod;
 mod proxies;
+mod readmission;
 mod restored;
 mod root_password;
 mod secrets;

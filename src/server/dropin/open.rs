@@ -15,7 +15,7 @@ use crate::errors::{Kind, Report, disk};
 use crate::member::archive::old_archive;
 use crate::member::repair::{Repairs, Sockets};
 use crate::member::{
-    Lock, MEMBER, Member, Origin, create, etcd_limits, member_exists, open_blocking,
+    Lock, MEMBER, Member, Origin, create, etcd_limits, marker, member_exists, open_blocking,
     pin_existing_directories, refuse_beside_migrated_member, refuse_node, refuse_orphaned_wal,
     refuse_unfinished_recovery, transport,
 };
@@ -237,6 +237,9 @@ fn open_existing_member(settings: &Settings, transport: &Transport) -> Result<Me
     let data_dir = &settings.data_dir;
     let api = settings.api.clone();
     let member = Member::open(data_dir, &settings.replica, api, transport.clone())?;
+    if let Some(wal_dir) = wal_dir(settings) {
+        marker::ensure_wal_placeholder(&data_dir.join(MEMBER), wal_dir);
+    }
     if member.replica().reader().is_compatible() {
         migration::record_wal_dir(data_dir, wal_dir(settings))?;
     }

@@ -12,8 +12,8 @@ use super::bootstrap::initial_cluster_urls;
 use super::listeners::{ClientListeners, bind_client_listeners, log_ready_to_serve};
 use super::messages::{log_fatal_error, log_flag_notes, log_member_removal, log_shutdown};
 use super::open::{OpenedMember, open_or_create_member, wal_dir};
-use super::root_password;
 use super::settings::Settings;
+use super::{readmission, root_password};
 use crate::config::Repair;
 use crate::errors::{Kind, Report};
 use crate::member::repair::{Repairs, Sockets};
@@ -183,9 +183,11 @@ pub(crate) async fn run_member(
     spawn_background_tasks(settings, &lifecycle);
     on_stage(MemberStage::Opened(member));
 
+    let mut has_served = false;
     let serve = async {
         raised?;
         serve_clients(settings, &lifecycle, clients, password.clone(), was_initialized).await?;
+        has_served = true;
         on_stage(MemberStage::Serving);
         let variables = &settings.flags.variables;
         Ok::<Infallible, _>(root_password::watch_password_file(member, variables, password).await)
@@ -206,20 +208,33 @@ pub(crate) async fn run_member(
         () = stop.cancelled().then(|()| lifecycle.await_stop()) => Ok(false),
     };
 
+    if outcome == Ok(true) && !has_served && joins_again(settings, member, stop).await {
+        on_stage(MemberStage::Closing);
+        // No thread of the member may be left when its files move.
+        shut_down_member(settings, lifecycle, Duration::MAX).await;
+        return Err(readmission::set_member_aside(settings, repairs).await);
+    }
+
     let is_repaired = outcome.as_ref().is_err_and(|report| report.is(Kind::REPAIR_DUE));
     on_stage(if is_repaired { MemberStage::Closing } else { MemberStage::Stopping });
+    if outcome == Ok(true) {
+        log_member_removal();
+    }
     shut_down_member(settings, lifecycle, flush_within).await;
     outcome
+}
+
+/// Returns whether a removed member joins as a new one, unless it is asked to stop first.
+async fn joins_again(settings: &Settings, member: &Member, stop: &CancellationToken) -> bool {
+    let deciding = Box::pin(readmission::may_join_again(settings, member));
+    stop.run_until_cancelled(deciding).await == Some(true)
 }
 
 /// Returns the result of [`run_member`] for a member that has stopped by itself.
 fn outcome_of_stop(end: StopReason) -> Result<bool, Report> {
     match end {
         StopReason::Failed(report) => Err(report),
-        StopReason::Removed => {
-            log_member_removal();
-            Ok(true)
-        }
+        StopReason::Removed => Ok(true),
         StopReason::Excluded(why) => {
             let report = Kind::EXCLUDED.report("other members refuse this one", why.fix());
             Err(report.because(why.reason()))

@@ -35,7 +35,8 @@ const ELECTION_TIMEOUT_MILLIS_MAX: i64 = 50_000;
 pub struct Settings {
     pub(super) name: String,
     pub(super) data_dir: PathBuf,
-    /// The bootstrap flags, or `None` if the member has data or is a pod of a StatefulSet.
+    /// The bootstrap flags. `None` for a pod of a StatefulSet, and for a member with data, unless
+    /// they are valid flags for a join (`readmission.rs`).
     pub(super) bootstrap: Option<BootstrapSettings>,
     /// The StatefulSet with which the cluster scales, if any. It replaces the bootstrap flags.
     pub(super) pod: Option<PodSettings>,
@@ -94,9 +95,13 @@ impl Settings {
         // The operator has declared the other pods lost.
         let pod = if replica.force_new_cluster && has_data { None } else { pod };
 
-        // The bootstrap flags count only for a new member outside a StatefulSet.
-        let bootstrap = if has_data || pod.is_some() {
+        let bootstrap = if pod.is_some() {
             None
+        } else if has_data {
+            // The check of other flags may resolve names.
+            let is_joining = flags.string_value("initial-cluster-state") == "existing";
+            let parse = || BootstrapSettings::from_flags(flags, &name, &urls.advertise_peers).ok();
+            is_joining.then(parse).flatten()
         } else {
             reject_empty_hosts("initial-advertise-peer-urls", &urls.advertise_peers)?;
             reject_empty_hosts("advertise-client-urls", &urls.advertise_clients)?;

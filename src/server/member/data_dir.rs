@@ -120,8 +120,8 @@ pub fn wal_files(directory: &Path) -> io::Result<Vec<PathBuf>> {
     };
     let mut files = entries.map(|entry| Ok(entry?.path())).collect::<io::Result<Vec<_>>>()?;
 
-    // etcd ignores other names than SEQUENCE-INDEX.wal.
-    let is_hex = |text: &str| u64::from_str_radix(text, 16).is_ok();
+    // etcd ignores other names than SEQUENCE-INDEX.wal, such as that of kat's placeholder.
+    let is_hex = |text: &str| text.len() <= 16 && u64::from_str_radix(text, 16).is_ok();
     files.retain(|path| {
         let stem = path.file_name().and_then(|name| name.to_str()?.strip_suffix(".wal"));
         let numbers = stem.and_then(|stem| stem.split_once('-'));
@@ -133,7 +133,7 @@ pub fn wal_files(directory: &Path) -> io::Result<Vec<PathBuf>> {
 }
 
 /// Returns whether a directory holds an etcd WAL. An unreadable directory counts as holding one.
-pub(super) fn has_wal(directory: &Path) -> bool {
+pub(crate) fn has_wal(directory: &Path) -> bool {
     directory.is_dir() && !wal_files(directory).is_ok_and(|files| files.is_empty())
 }
 

@@ -5,7 +5,6 @@
 //! |---|---|
 //! | the last segment, deleted | writes it again from the open file |
 //! | any other segment, or an emptied one | flushes the store, so that a start can skip the gap |
-//! | a write-ahead log of RocksDB | writes its rows into tables |
 //! | a file of the store | saves a copy of the store for the next start, and crashes |
 //! | a directory, whose path names another one now | crashes |
 
@@ -20,7 +19,7 @@ use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 use kat_core::engine::pinned::Pin;
-use kat_core::engine::{LogFileState, RaftLog, RocksGenerations};
+use kat_core::engine::{RaftLog, RocksGenerations};
 use kat_core::replica::Replica;
 
 /// The pause between two file checks. Including the check's fsync, the recorded synced position of
@@ -151,8 +150,7 @@ impl GuardedFiles {
     fn check_for_lost_files(&mut self) {
         self.log.require(&self.directories);
 
-        let log = self.log.guard();
-        let has_lost_entries = log != LogFileState::Whole;
+        let has_lost_entries = self.log.check_lost_files();
         if has_lost_entries {
             // Record first, because the check of the store may end the process.
             self.warn_on_record_failure(self.log.record());
@@ -165,10 +163,6 @@ impl GuardedFiles {
         let had_lost_entries = std::mem::replace(&mut self.had_lost_entries, has_lost_entries);
         if had_lost_entries || has_lost_entries {
             self.replica.reader().flush();
-        }
-
-        if let LogFileState::Broken(why) = log {
-            self.log.fail(&why);
         }
     }
 

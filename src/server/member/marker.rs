@@ -1,4 +1,5 @@
-//! The directory `member/snap`, which keeps stock etcd out of a data directory of kat.
+//! `member/snap` and `member/wal`: they keep stock etcd out of a data directory of kat, and show to
+//! scripts that it is occupied.
 //!
 //! Stock etcd finds none of its own files there, and would serve an empty store. It first tests
 //! `snap` by writing the file `.touch` (etcd: client/pkg/fileutil, `IsDirWriteable`), and refuses
@@ -7,12 +8,18 @@
 //!
 //! etcd's offline tools make no such test. `defrag` creates an empty database in the marker before
 //! etcdutl 3.5.31 and 3.6.12. That file is ignored, and removed once the member is open.
+//!
+//! Units and operators delete a data directory that has no `member/wal/*.wal`, so a placeholder
+//! stands there, and in `--wal-dir`. There is none for `member/snap/db`: people back up by copying
+//! that file, and such a backup must fail.
 
 use std::fs::{self, File};
 use std::io;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{CWD, RenameFlags, renameat_with};
+use rustix::process::geteuid;
 
 use kat_core::engine::synced::{self, sync_directory};
 use kat_core::engine::{bolt, pinned};
@@ -27,6 +34,14 @@ const ETCD_DB_FILE: &str = "db";
 const EMPTY_BBOLT_FILE_BYTES: u64 = 16 << 10;
 /// The temporary name of the marker while it is written.
 const STAGED_MARKER_DIR: &str = "snap.new";
+
+/// The name of the placeholder. etcd's numbers have at most 16 digits, so etcd and kat skip it
+/// beside a real WAL. kat 0.7.0 takes it for one, and so refuses to start; otherwise it would miss
+/// its last segment, and have the member replaced.
+const WAL_PLACEHOLDER_FILE: &str = "00000000000000000-00000000000000000.wal";
+const WAL_PLACEHOLDER_TEXT: &str = "\
+    This file holds no data. It shows to scripts that a member of kat-agent uses this \
+    directory. The raft log is in member/log. Keep both.\n";
 
 const MARKER_README: &str = "\
     This data directory belongs to kat-agent. Stock etcd cannot read it, and would \
@@ -65,10 +80,52 @@ fn has_empty_database(snap: &Path) -> bool {
     snap.join(ETCD_BLOCKER_DIR).is_dir() && found.is_file() && (found.len() == 0 || has_no_row())
 }
 
-/// Writes the marker directory `snap`, which keeps stock etcd from starting here, unless it exists.
-/// A failure is only logged: a member that cannot write the marker, for example on a full disk,
-/// tries again at its next start.
+/// Writes the marker `snap` and the placeholder in `wal`, unless they exist. A failure is only
+/// logged: a member that cannot write them, for example on a full disk, tries again at its next
+/// start.
 pub(crate) fn ensure_marker(member_dir: &Path) {
+    ensure_snap_marker(member_dir);
+    ensure_wal_placeholder(member_dir, &member_dir.join(ETCD_WAL_DIR));
+}
+
+/// Writes the placeholder into a WAL directory like [`write_wal_placeholder`], and logs a failure.
+pub(crate) fn ensure_wal_placeholder(member_dir: &Path, wal_dir: &Path) {
+    if let Err(error) = write_wal_placeholder(member_dir, wal_dir) {
+        let path = wal_dir.display().to_string();
+        let text = "cannot write the file that shows to scripts that this directory is in use";
+        tracing::warn!(event = "marker_missing", path, %error, "{text}");
+    }
+}
+
+/// Writes the placeholder into a WAL directory, unless it exists. A new directory gets the owner of
+/// `member_dir`, because root may run `migrate back` for another user.
+pub(crate) fn write_wal_placeholder(member_dir: &Path, wal_dir: &Path) -> io::Result<()> {
+    let path = wal_dir.join(WAL_PLACEHOLDER_FILE);
+    if path.exists() {
+        return Ok(());
+    }
+
+    if !wal_dir.exists() {
+        synced::create_dir_all(wal_dir)?;
+        let owner = member_dir.metadata()?;
+        if geteuid().is_root() && owner.uid() != 0 {
+            synced::chown(wal_dir, owner.uid(), owner.gid())?;
+        }
+    }
+    synced::write_in_place(&path, WAL_PLACEHOLDER_TEXT.as_bytes())
+}
+
+/// Returns whether a path names the placeholder of a WAL directory.
+pub(crate) fn is_wal_placeholder(path: &Path) -> bool {
+    path.ends_with(WAL_PLACEHOLDER_FILE)
+}
+
+/// Removes the placeholder from a WAL directory, if it is there.
+pub(crate) fn remove_wal_placeholder(wal_dir: &Path) -> io::Result<()> {
+    synced::remove_file(&wal_dir.join(WAL_PLACEHOLDER_FILE))
+}
+
+fn ensure_snap_marker(member_dir: &Path) {
     let path = member_dir.join(ETCD_SNAP_DIR);
     if path.join(ETCD_BLOCKER_DIR).is_dir() {
         if has_empty_database(&path) && pinned::remove_file(path.join(ETCD_DB_FILE)).is_ok() {
@@ -78,9 +135,6 @@ pub(crate) fn ensure_marker(member_dir: &Path) {
         }
         return;
     }
-
-    // Removes `wal` only if it is empty, as a deployment prepares it for etcd.
-    pinned::remove_dir(member_dir.join(ETCD_WAL_DIR)).ok();
 
     let create = || {
         if !path.is_file() {

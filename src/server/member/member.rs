@@ -20,20 +20,18 @@ use crate::errors::{Kind, Report, damaged, disk};
 use kat_core::engine::engine_failure;
 use kat_core::engine::{self, Engine as _, RaftLog, RocksGenerations};
 use kat_core::replica::{
-    Engines, Failure, GENERATION_ROW, Identity, LOG_FAMILIES, Options, Replica, Retention,
-    SystemClock, Timings, Unavailable, check_engines, found, found_from, rename_cluster,
-    set_first_boot, skip_gap, start_with_limits,
+    Engines, Failure, Identity, LOG_FAMILIES, Options, Replica, Retention, SystemClock, Timings,
+    Unavailable, check_engines, found, found_from, rename_cluster, set_first_boot, skip_gap,
+    start_with_limits,
 };
 use kat_core::store::stock::{Limits, begin_compatible};
 use kat_core::store::{self, Caller, ImportAs, ImportSummary, Request};
 use kat_core::tasks::spawn_blocking;
 use kat_proto::ids::{ClusterId, MemberId};
 use kat_proto::kat::log::{MemberAttributes, MemberUpdate};
+use kat_proto::paths::unless_missing;
 use kat_upkeep::repair::OpenFailure;
 use kat_wire::api::{self, Api, ClientTls, Exclusion, Transport, TransportOptions};
-
-/// A file that every RocksDB database has.
-const ROCKSDB_CURRENT_FILE: &str = "CURRENT";
 
 pub(super) const LOG_ENGINE_OPTIONS: engine::Options =
     engine::Options { families: LOG_FAMILIES, wal: true };
@@ -131,7 +129,7 @@ pub fn replica_options(api: &api::Options, quota_bytes: i64) -> Options {
 
 /// Opens the storage engines below a directory, and creates them if they do not exist.
 pub fn engines(place: &Path) -> Result<Engines, Report> {
-    let log = RaftLog::open(&place.join(LOG), LOG_ENGINE_OPTIONS, GENERATION_ROW);
+    let log = RaftLog::open(&place.join(LOG), LOG_ENGINE_OPTIONS);
     let log = log.map_err(|why| engine_failure(&why))?;
     let states = store_generations(place);
     let has_gap = log.gap().is_some();
@@ -154,7 +152,7 @@ pub(super) fn store_generations(place: &Path) -> RocksGenerations {
 /// generations (its numbered store directories).
 fn open_read_only(place: &Path) -> Result<(Arc<RaftLog>, Arc<RocksGenerations>), Report> {
     check_member_files(place)?;
-    let log = RaftLog::inspect(&place.join(LOG), LOG_ENGINE_OPTIONS, GENERATION_ROW);
+    let log = RaftLog::inspect(&place.join(LOG), LOG_ENGINE_OPTIONS);
     let log = log.map_err(|why| engine_failure(&why))?;
     Ok((Arc::new(log), Arc::new(store_generations(place))))
 }
@@ -407,11 +405,10 @@ impl Member {
 pub(super) fn check_member_files(place: &Path) -> Result<(), Report> {
     stock::refuse_stock_etcd_data(place)?;
     let log = place.join(LOG);
-    let path = log.join(ROCKSDB_CURRENT_FILE);
-    let has_log =
-        RaftLog::exists(&log) || path.try_exists().map_err(|why| disk("read", &path, &why))?;
-    if !has_log {
-        return Err(damaged(format!("{} is missing", path.display())));
+    if !RaftLog::exists(&log) {
+        // A directory that cannot be read is no sign of damage.
+        unless_missing(log.read_dir().map(drop)).map_err(|why| disk("read", &log, &why))?;
+        return Err(damaged(format!("the raft log in {} is missing", log.display())));
     }
     Ok(())
 }
@@ -467,7 +464,8 @@ mod tests {
             create(folder.path(), &Origin::alone("a", vec!["http://a:1".into()], "t")).unwrap();
             // The engine can still be read, but not opened for writing.
             let obstacle = folder.path().join(MEMBER).join(engine).join("LOCK");
-            fs::remove_file(&obstacle).and_then(|()| fs::create_dir(&obstacle)).unwrap();
+            fs::remove_file(&obstacle).ok();
+            fs::create_dir(&obstacle).unwrap();
 
             let peers = transport(None, None).unwrap();
             let opened = Member::open(folder.path(), &options(), api::Options::default(), peers);

@@ -80,6 +80,7 @@ pub mod top;
 mod versions;
 
 pub use compaction::HistoryRetention;
+pub(super) use data_dir::has_wal;
 pub(super) use data_dir::pin_existing_directories;
 pub use data_dir::{
     DATABASE, IMPORT, LOCK, LOG, LOST_AND_FOUND, MEMBER, NEW_MEMBER, NODE_RECORD, PKI, RECORD_COPY,

@@ -66,7 +66,7 @@ fn has_mixed_age_directory(place: &Path) -> bool {
 
 /// Returns whether a directory mixes files from two points in time. The signs are a RocksDB
 /// manifest that is newer than the one in `CURRENT`, or an unsealed raft log segment that also
-/// exists sealed, or is two or more segments older than another unsealed segment.
+/// has a second file, or is two or more segments older than another unsealed segment.
 fn has_mixed_age_files(directory: &Path) -> bool {
     let files = fs::read_dir(directory).into_iter().flatten().flatten();
     let names = Vec::from_iter(files.filter_map(|it| it.file_name().into_string().ok()));
@@ -80,9 +80,11 @@ fn has_mixed_age_files(directory: &Path) -> bool {
     let manifests = numbers("MANIFEST-", "");
     let has_later = |own| manifests.contains(&own) && manifests.iter().any(|other| own < *other);
 
-    let open = numbers("segment-", ".log");
+    let open = [".open", ".log"].map(|end| numbers("segment-", end)).concat();
     let sealed = numbers("segment-", ".sealed");
-    let is_outdated =
-        |number: &u64| sealed.contains(number) || open.iter().any(|other| number + 1 < *other);
+    let is_outdated = |number: &u64| {
+        let copies = open.iter().chain(&sealed).filter(|other| *other == number);
+        copies.count() > 1 || open.iter().any(|other| number + 1 < *other)
+    };
     current.is_some_and(has_later) || (directory.ends_with(LOG) && open.iter().any(is_outdated))
 }

@@ -91,6 +91,13 @@ impl SalvagedStore {
             let salvage =
                 if whole.is_some() { Ok(whole) } else { catch(|| read_intact(generation)) };
             match salvage {
+                // An empty snapshot would pass for the data. The writes were all in the log.
+                Ok(Some(Salvage { reader, lost, .. }))
+                    if lost.is_empty() && reader.keys_total() == 0 =>
+                {
+                    let why = format!("{cause}; no key can be salvaged");
+                    return Err(refusal.because(why));
+                }
                 Ok(Some(Salvage { reader, missing, lost })) => {
                     let warning = format!(
                         "the member is damaged: {cause}\n\

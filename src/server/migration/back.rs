@@ -193,18 +193,29 @@ pub(super) fn recover_interrupted_revert(files: &MigrationPaths) -> Result<(), R
         // A directory without the new WAL may hold what another member's takeover has kept.
         let wal_dir = wal_dirs.find(|directory| directory.join(FIRST_WAL_FILE).exists());
         let wal_dir = wal_dir.cloned().unwrap_or_else(|| files.member_path(ETCD_WAL_DIR));
+        remove_placeholders(files, &wal_dir)?;
         MigrationPaths { wal_dir, ..files.clone() }.remove_old_etcd_files()?;
     } else {
+        marker::ensure_marker(&files.member_dir);
         for wal_dir in wal_dirs {
             remove_unfinished_wal(&files.member_dir, wal_dir)?;
         }
-        pinned::remove_dir(files.member_path(ETCD_WAL_DIR)).ok();
-        marker::ensure_marker(&files.member_dir);
     }
     remove_if_exists(&files.member_path(STAGED_SNAP_DIR))?;
     fsync_directory(&files.member_dir)?;
     remove_if_exists(&files.member_path(MIGRATE_BACK_FILE))?;
     fsync_directory(&files.member_dir)
+}
+
+/// Removes kat's placeholders, of which etcd warns, and `member/wal` if etcd does not use it.
+fn remove_placeholders(files: &MigrationPaths, wal_dir: &Path) -> Result<(), Report> {
+    let own_wal_dir = files.member_path(ETCD_WAL_DIR);
+    for directory in [wal_dir, &own_wal_dir] {
+        let removed = marker::remove_wal_placeholder(directory);
+        removed.map_err(|why| disk("remove a file from", directory, &why))?;
+    }
+    pinned::remove_dir(own_wal_dir).ok();
+    Ok(())
 }
 
 /// Removes the WAL that an interrupted `migrate back` has written into `wal_dir`, if any.

@@ -55,8 +55,7 @@ impl MigrationPaths {
     }
 
     /// Pins etcd's WAL directory, so that writes fail if its path later leads to another directory.
-    /// The default `member/wal` is not pinned, because a takeover renames it, unless it is a link
-    /// or a mount point.
+    /// The default `member/wal` needs no pin of its own, unless it is a link or a mount point.
     pub(super) fn pin_wal_dir(&self) -> Result<Vec<Pin>, Report> {
         let path = &self.wal_dir;
         let stays =

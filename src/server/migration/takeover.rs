@@ -23,9 +23,9 @@ use super::plan::{TakeoverPlan, takeover_refusal, unreadable_database_error};
 use crate::errors::{Report, disk};
 use crate::member::{
     ETCD_SNAP_DIR, ETCD_WAL_DIR, IMPORT, LOG, create_member_in_place, engine_failure, engines,
-    marker, randomize_boot, wal_files,
+    has_wal, is_mount_point, marker, randomize_boot, wal_files,
 };
-use kat_core::engine::pinned;
+use kat_core::engine::{pinned, synced};
 use kat_core::replica::begin_restored;
 use kat_core::store::stock;
 
@@ -77,6 +77,12 @@ pub(crate) fn take_over_data_dir(
     files.remove_old_etcd_files()?;
     if is_compatible {
         record_wal_dir(data_dir, wal_dir)?;
+    }
+
+    // With `--wal-dir`, the exchange would leave nothing that shows to scripts that there is data.
+    let own_wal_dir = files.member_path(ETCD_WAL_DIR);
+    if !has_wal(&own_wal_dir) {
+        marker::ensure_wal_placeholder(&files.member_dir, &own_wal_dir);
     }
 
     // This exchange commits the takeover: from here on, stock etcd refuses to start. The store and
@@ -156,20 +162,40 @@ pub(super) fn complete_committed_takeover(files: &MigrationPaths) -> Result<(), 
             .map_err(|why| disk("rename the files of etcd in", &files.member_dir, &why))?;
     }
 
-    // A directory that the operator has named, linked or mounted stays where it is.
-    if !files.member_path(ETCD_WAL_DIR).is_symlink() {
-        pinned::rename(files.member_path(ETCD_WAL_DIR), files.member_path(IMPORTED_WAL_NAME)).ok();
-    }
+    // The placeholders come first, so that a WAL directory never looks empty.
+    marker::ensure_marker(&files.member_dir);
+    marker::ensure_wal_placeholder(&files.member_dir, &files.wal_dir);
+    move_own_wal_aside(files)?;
     rename_wal_files(&files.wal_dir)?;
     rename_wal_files(&files.member_path(ETCD_WAL_DIR))?;
-
-    marker::ensure_marker(&files.member_dir);
 
     // `import` is the sign that this function must run again, so it is removed after the renames
     // are on disk.
     fsync_directory(&files.member_dir)?;
     remove_if_exists(&files.member_path(IMPORT))?;
     fsync_directory(&files.member_dir)
+}
+
+/// Moves etcd's files from `member/wal` into `member/wal.imported`. In a directory that the operator
+/// has linked or mounted, they stay.
+fn move_own_wal_aside(files: &MigrationPaths) -> Result<(), Report> {
+    let wal_dir = files.member_path(ETCD_WAL_DIR);
+    if wal_dir.is_symlink() || is_mount_point(&wal_dir) || !has_wal(&wal_dir) {
+        return Ok(());
+    }
+
+    let aside = files.member_path(IMPORTED_WAL_NAME);
+    let move_files = || {
+        synced::create_dir_all(&aside)?;
+        for entry in wal_dir.read_dir()? {
+            let entry = entry?;
+            if entry.file_type()?.is_file() && !marker::is_wal_placeholder(&entry.path()) {
+                synced::rename(&entry.path(), &aside.join(entry.file_name()))?;
+            }
+        }
+        synced::sync_directory(&wal_dir)
+    };
+    move_files().map_err(|why| disk("move the files of etcd in", &wal_dir, &why))
 }
 
 /// Renames the WAL files in a directory, so that etcd ignores them.

@@ -6,6 +6,7 @@ use std::path::Path;
 
 use super::files::IMPORTED_WAL_NAME;
 use crate::errors::{Report, damaged, disk};
+use crate::member::marker::is_wal_placeholder;
 use kat_core::replica::Identity;
 use kat_core::replica::stock::{EtcdExport, NoWayBack, TakeoverError, wal_owner};
 
@@ -16,7 +17,8 @@ pub(super) fn find_owner(wal_dir: &Path) -> Result<Option<Identity>, Report> {
         let path = entry.path();
         let name = entry.file_name().to_string_lossy().into_owned();
         let extension = name.split_once('.').map(|(_, extension)| extension);
-        if !matches!(extension, Some("wal" | IMPORTED_WAL_NAME)) || !path.is_file() {
+        let is_wal = matches!(extension, Some("wal" | IMPORTED_WAL_NAME));
+        if !is_wal || !path.is_file() || is_wal_placeholder(&path) {
             continue;
         }
 

@@ -49,7 +49,7 @@ pub fn on_refused(repairer: &Repairer, refusal: Report) -> Report {
 }
 
 pub(super) fn member_removed_report() -> Report {
-    let fix = "start it again: it joins as a new member if the size includes its pod";
+    let fix = "start it again: it joins as a new member; a pod, if the size includes it";
     Kind::REPAIR_DUE.report("the member was removed from its cluster", fix)
 }
 

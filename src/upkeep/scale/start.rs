@@ -273,7 +273,7 @@ async fn query_is_still_member(
 }
 
 /// Moves a removed member's files aside, and returns the report with which the process exits.
-async fn move_removed_member_aside(repairer: &Repairer) -> Report {
+pub async fn move_removed_member_aside(repairer: &Repairer) -> Report {
     let host = Arc::clone(repairer.host());
     if let Err(report) = repairer.blocking(move || host.keep_removed_member()).await {
         return report;

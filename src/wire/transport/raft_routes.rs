@@ -225,6 +225,7 @@ pub(super) async fn serve_raft_stream(
         let to = identity::header_text(&headers, &identity::RECIPIENT_ID_HEADER)
             .and_then(identity::parse_member_id);
         if to != Some(local.id()) {
+            to.inspect(|other| transport.beacon().on_call_for(*other));
             return Err(PeerError::new(
                 StatusCode::PRECONDITION_FAILED,
                 identity::RECIPIENT_MISMATCH_MESSAGE,

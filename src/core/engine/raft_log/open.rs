@@ -2,18 +2,18 @@
 
 use std::fs::File;
 use std::io;
-use std::ops::ControlFlow;
 use std::path::Path;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::AtomicBool;
 
 use parking_lot::{Mutex, RwLock};
 
-use super::log::{COPYING_MARKER_FILE, LogBackend, RaftLog, remove_unfinished_segments};
-use super::stub::{self, ENTRIES_FAMILY, METADATA_FAMILY};
+use super::conversion;
+use super::log::{LogBackend, RaftLog};
 use crate::engine::durable::{self, SyncedEndFile};
 use crate::engine::failure::FirstFailure;
-use crate::engine::segments::{self, InspectedSegments};
-use crate::engine::{Batch, Damage, Engine, Options, Rocks, rocks_files, wal};
+use crate::engine::messages::is_data_loss;
+use crate::engine::segments::{self, InspectedSegments, SegmentedLog};
+use crate::engine::{Batch, Damage, Engine, Options, Rocks, rocks_files, synced, wal};
 
 impl RaftLog {
     /// Returns whether a directory has a raft log, or a part of one.
@@ -24,28 +24,22 @@ impl RaftLog {
             || segments::has_segments(path)
     }
 
-    /// Opens the raft log in a directory, and creates it if there is none. `store_row` is the key
-    /// of the metadata row that names the current store. A log with skipped damage (a `Gap`) stays
-    /// read-only until `make_writable` is called.
+    /// Opens the raft log in a directory, and creates it if there is none. A log with skipped
+    /// damage (a `Gap`) stays read-only until [`Engine::resume`].
     ///
     /// # Errors
     /// Fails with [`Damage`] if the files are locked, corrupt or unreadable.
-    pub fn open(
-        path: &Path,
-        options: Options,
-        store_row: &'static [u8],
-    ) -> Result<RaftLog, Damage> {
+    pub fn open(path: &Path, options: Options) -> Result<RaftLog, Damage> {
         if !RaftLog::exists(path) {
             let lock = rocks_files::lock_directory(path)?;
-            let rocks = Rocks::open_locked(path, options, None)?;
-            let log = RaftLog::new(path, lock, options, store_row, LogBackend::Rocks(rocks.into()));
-            log.is_resumed.store(true, Ordering::Relaxed);
-            return Ok(log);
+            let segments = synced::sync_parent(path).and_then(|()| SegmentedLog::create(path));
+            let segments = segments.map_err(|why| io_damage(path, &why))?;
+            return Ok(RaftLog::new(path, lock, LogBackend::Segments(segments.into())));
         }
 
-        let log = RaftLog::inspect(path, options, store_row)?;
+        let log = RaftLog::inspect(path, options)?;
         if log.gap().is_none() {
-            log.make_writable(Batch::default())?;
+            log.make_writable(&Batch::default())?;
         }
         Ok(log)
     }
@@ -55,36 +49,31 @@ impl RaftLog {
     /// # Errors
     /// Fails with [`Damage`] if the files are locked, corrupt or unreadable, or if the log ends
     /// before the point up to which it was synced.
-    pub fn inspect(
-        path: &Path,
-        options: Options,
-        store_row: &'static [u8],
-    ) -> Result<RaftLog, Damage> {
+    pub fn inspect(path: &Path, options: Options) -> Result<RaftLog, Damage> {
         let lock = rocks_files::lock_directory(path)?;
         let SyncedEndFile { sequence, position, stopped, summary } =
             SyncedEndFile::read(path).unwrap_or_default();
         // The log is final if it was shut down cleanly, and not opened for writing since.
-        let is_final =
-            stopped.is_some() && stopped == rocks_files::manifest_generation_checksum(path);
-        let is_copying = path.join(COPYING_MARKER_FILE).exists();
+        let is_final = stopped == Some(rocks_files::manifest_generation_checksum(path));
+        let is_copying = conversion::is_unfinished(path);
         let is_moved = (position.is_some() || segments::has_segments(path)) && !is_copying;
 
         // `Ok(None)` means that the log is in segments.
-        let rocks = if is_moved { Ok(None) } else { inspect_rocks(path, options, sequence) };
+        let rocks = if is_moved { Ok(None) } else { conversion::inspect(path, options, sequence) };
         let backend = match (rocks, summary) {
-            (Ok(Some(rocks)), _) => LogBackend::Rocks(rocks.into()),
+            (Ok(Some(rocks)), _) => LogBackend::Unconverted(rocks.into()),
             (Ok(None), _) => LogBackend::Found(
                 InspectedSegments::read(path, position.as_ref(), is_final)?.into(),
             ),
             // The log continues in segments: renaming the first segment replaces it atomically.
-            (Err(why), Some(summary)) if is_final && !is_copying && stub::is_data_loss(&why) => {
+            (Err(why), Some(summary)) if is_final && !is_copying && is_data_loss(&why) => {
                 LogBackend::Found(
                     InspectedSegments::from_shutdown_summary(path, &summary, &why).into(),
                 )
             }
             (Err(why), _) => return Err(why),
         };
-        Ok(RaftLog::new(path, lock, options, store_row, backend))
+        Ok(RaftLog::new(path, lock, backend))
     }
 
     /// Reads what remains of a damaged raft log, and changes no file. `visit` gets each run of
@@ -97,7 +86,7 @@ impl RaftLog {
         from: u64,
         visit: &mut dyn FnMut(&dyn Engine),
     ) -> Option<u64> {
-        if !segments::has_segments(path) || path.join(COPYING_MARKER_FILE).exists() {
+        if !segments::has_segments(path) || conversion::is_unfinished(path) {
             // The log is read as if it ended at its first invalid record, synced or not.
             let flaw = wal::tail_from_first_damage(path);
             if let Ok(rocks) = Rocks::open_without_torn_writes(path, options, flaw.as_slice())
@@ -112,81 +101,42 @@ impl RaftLog {
         position.map(|position| position.last_key)
     }
 
-    /// Creates a log on `backend` that accepts no write yet.
-    fn new(
-        path: &Path,
-        lock: File,
-        options: Options,
-        store_row: &'static [u8],
-        backend: LogBackend,
-    ) -> RaftLog {
+    fn new(path: &Path, lock: File, backend: LogBackend) -> RaftLog {
         RaftLog {
             path: path.to_owned(),
-            options,
-            store_row,
             writing: Mutex::default(),
-            stub: Mutex::default(),
-            is_new: matches!(&backend, LogBackend::Rocks(rocks) if !has_entries(rocks)),
             backend: RwLock::new(backend),
-            is_resumed: AtomicBool::new(false),
             has_failed_to_resume: AtomicBool::new(false),
             failure: FirstFailure::default(),
-            lock,
+            _lock: lock,
         }
     }
 
-    /// Repairs an inspected log, makes it writable, and writes `batch` with an fsync.
-    pub(super) fn make_writable(&self, batch: Batch) -> Result<(), Damage> {
+    /// Repairs or converts an inspected log, makes it writable, and writes `batch` with an fsync.
+    pub(super) fn make_writable(&self, batch: &Batch) -> Result<(), Damage> {
         let path = &*self.path;
-        let store = self.get(METADATA_FAMILY, self.store_row);
-        let failed = |why: io::Error| Damage::Io(format!("{}: {why}", path.display()));
+        let failed = |why: io::Error| io_damage(path, &why);
 
         let mut backend = self.backend.write();
-        *backend = if let LogBackend::Found(found) = &*backend {
-            // Segments first: opening RocksDB invalidates the record of a clean shutdown, which
-            // skipping the damage may need.
-            let segments = found.make_writable(&batch).map_err(failed)?;
-            // The stub is the RocksDB database that remains beside the segments.
-            stub::mark_and_clear_entries(
-                &stub::open_or_recreate(path, self.options)?,
-                self.store_row,
-                store.as_deref(),
-            );
-            LogBackend::Segments(segments.into())
-        } else {
-            // Remove an abandoned copy first: it may use the space that RocksDB needs to open.
-            remove_unfinished_segments(path).map_err(failed)?;
-            let rocks = Rocks::open_locked(path, self.options, None)?;
-            if !batch.is_empty() {
-                rocks.write_synced(batch);
-            }
-            LogBackend::Rocks(rocks.into())
-        };
-        self.is_resumed.store(true, Ordering::Relaxed);
+        if let LogBackend::Unconverted(rocks) = &*backend {
+            conversion::convert(path, rocks).map_err(failed)?;
+            *backend = LogBackend::Found(InspectedSegments::read(path, None, false)?.into());
+        }
+        let LogBackend::Found(found) = &*backend else { unreachable!("it is writable already") };
+        let segments = found.make_writable(batch).map_err(failed)?;
+
+        // Both steps void the record of a clean shutdown, which skipping the damage has needed.
+        // Releases up to 0.7.0 have left a database of RocksDB beside the segments.
+        if SyncedEndFile::read(path).is_some_and(|recorded| recorded.stopped.is_some()) {
+            SyncedEndFile::at(segments.synced_position()).write(path).map_err(failed)?;
+        }
+        rocks_files::remove_database_files(path).map_err(failed)?;
+
+        *backend = LogBackend::Segments(segments.into());
         Ok(())
     }
 }
 
-/// Inspects a log on RocksDB, which must reach the sequence number `synced`. Returns `None` if the
-/// database says that the log has moved to segments.
-fn inspect_rocks(path: &Path, options: Options, synced: u64) -> Result<Option<Rocks>, Damage> {
-    let rocks = Rocks::open_read_only(path, options)?;
-    rocks.verify_all_rows()?;
-    if rocks.get(METADATA_FAMILY, stub::MOVED_MARKER_KEY).is_some() {
-        return Ok(None);
-    }
-    if rocks.synced_sequence() < synced {
-        let why = format!("it ends at write {}, but {synced} was synced", rocks.synced_sequence());
-        return Err(Damage::Corrupt(format!("{}: synced data is damaged: {why}", path.display())));
-    }
-    Ok(Some(rocks))
-}
-
-fn has_entries(rocks: &Rocks) -> bool {
-    let mut has_any = false;
-    rocks.scan(ENTRIES_FAMILY, &[], None, &mut |_, _| {
-        has_any = true;
-        ControlFlow::Break(())
-    });
-    has_any
+fn io_damage(path: &Path, why: &io::Error) -> Damage {
+    Damage::Io(format!("{}: {why}", path.display()))
 }

@@ -1,34 +1,48 @@
-//! The move of a log from RocksDB to segments, and what an earlier release finds afterwards.
+//! The files of a log: their names, the conversion from RocksDB, and the record of a clean stop.
 
-use std::ops::ControlFlow;
+use std::fs;
+use std::ops::{ControlFlow, Range};
 use std::path::Path;
-use std::{fs, io};
 
-use super::log::{LogBackend, RaftLog};
-use super::stub::{self, ENTRIES_FAMILY, METADATA_FAMILY};
-use crate::engine::segments::{self, SegmentedLog};
-use crate::engine::{Batch, Damage, Engine as _, Options, Rocks, rocks_files};
+use super::log::RaftLog;
+use super::{ENTRIES_FAMILY, METADATA_FAMILY};
+use crate::engine::old_log::{OPTIONS, OldLog};
+use crate::engine::{Batch, Damage, Engine as _, rocks_files, segments};
 
-const LOG: Options = Options { families: &["entries", "meta"], wal: true };
-const STORE: &[u8] = b"state";
+const SEGMENT: &str = "segment-0000000001.open";
+const FORMER_SEGMENT: &str = "segment-0000000001.log";
 
 fn open(path: &Path) -> RaftLog {
-    RaftLog::open(path, LOG, STORE).unwrap()
+    RaftLog::open(path, OPTIONS).unwrap()
 }
 
-fn put_synced(rocks: &Rocks, key: &[u8], value: &[u8]) {
+fn inspect(path: &Path) -> Result<RaftLog, Damage> {
+    RaftLog::inspect(path, OPTIONS)
+}
+
+fn entry(index: u64) -> Batch {
     let mut batch = Batch::default();
-    batch.put(METADATA_FAMILY, key, value);
-    rocks.write_synced(batch);
+    batch.put(ENTRIES_FAMILY, &index.to_be_bytes(), &vec![b'x'; 100_000]);
+    batch.put(METADATA_FAMILY, b"last", &index.to_be_bytes());
+    batch
 }
 
-fn append(log: &RaftLog, indexes: std::ops::Range<u64>) {
-    for index in indexes {
-        let mut batch = Batch::default();
-        batch.put(ENTRIES_FAMILY, &index.to_be_bytes(), &[b'x'; 100_000]);
-        batch.put(METADATA_FAMILY, b"last", &index.to_be_bytes());
-        log.write_synced(batch);
-    }
+fn append(log: &RaftLog, indexes: Range<u64>) {
+    indexes.for_each(|index| log.write_synced(entry(index)));
+}
+
+/// Writes a log on RocksDB with the entries before `end`.
+fn write_old_log(path: &Path, end: u64) {
+    let mut old = OldLog::create(path);
+    (0..end).for_each(|index| old.write(&entry(index), true));
+    old.record();
+}
+
+fn names(path: &Path) -> Vec<String> {
+    let names = path.read_dir().unwrap().map(|it| it.unwrap().file_name().into_string().unwrap());
+    let mut names = Vec::from_iter(names);
+    names.sort();
+    names
 }
 
 fn assert_holds(log: &RaftLog, end: u64) {
@@ -42,212 +56,105 @@ fn assert_holds(log: &RaftLog, end: u64) {
     assert_eq!(log.get(METADATA_FAMILY, b"last").unwrap(), (end - 1).to_be_bytes()[..]);
 }
 
-fn copy(log: &RaftLog) -> io::Result<SegmentedLog> {
-    let LogBackend::Rocks(rocks) = &*log.backend.read() else { panic!("it was upgraded") };
-    log.copy_to_segments(rocks)
+#[test]
+fn a_new_log_has_only_segments() {
+    let folder = tempfile::tempdir().unwrap();
+    let log = open(folder.path());
+    assert_eq!(names(folder.path()), [SEGMENT]);
+    append(&log, 0..100);
+    assert_eq!(names(folder.path()), ["segment-0000000001.sealed", "segment-0000000002.open"]);
+    assert!(matches!(RaftLog::open(folder.path(), OPTIONS), Err(Damage::Locked(_))));
 }
 
 #[test]
-fn writes_during_the_move_are_kept() {
+fn a_log_on_rocksdb_is_read_unchanged_and_converted_when_it_is_resumed() {
     let folder = tempfile::tempdir().unwrap();
-    let log = open(folder.path());
-    append(&log, 0..100);
-    let copied = copy(&log);
+    write_old_log(folder.path(), 100);
+    let before = names(folder.path());
+    let log = inspect(folder.path()).unwrap();
+    assert_holds(&log, 100);
+    assert_eq!(names(folder.path()), before);
+
+    log.resume(Batch::default()).unwrap();
     append(&log, 100..110);
-    let replaced = log.switch_to_segments(copied).unwrap();
-    append(&log, 110..120);
-    // As after a crash before RocksDB was emptied.
-    drop(replaced);
-    assert_holds(&log, 120);
-    assert!(matches!(RaftLog::open(folder.path(), LOG, STORE), Err(Damage::Locked(_))));
+    let converted = ["durable", "segment-0000000001.sealed", "segment-0000000002.open"];
+    assert_eq!(names(folder.path()), converted);
     drop(log);
-    let log = open(folder.path());
-    assert!(!log.can_upgrade());
-    assert_holds(&log, 120);
-    drop(log);
-    assert!(Rocks::open(folder.path(), LOG).unwrap().disk_bytes() < 1 << 20);
+    assert_holds(&open(folder.path()), 110);
 }
 
 #[test]
-fn the_copy_and_the_writes_during_it_are_synced_by_the_move() {
-    let is_synced = |segments: &SegmentedLog| {
-        let end = segments.synced_position().end;
-        segments.sync().unwrap();
-        segments.synced_position().end == end
-    };
+fn a_conversion_keeps_nothing_of_an_unfinished_one() {
     let folder = tempfile::tempdir().unwrap();
-    let log = open(folder.path());
-    append(&log, 0..2);
-    let copied = copy(&log).unwrap();
-    assert!(is_synced(&copied));
-
-    append(&log, 2..4);
-    drop(log.switch_to_segments(Ok(copied)).unwrap());
-    let LogBackend::Segments(segments) = &*log.backend.read() else { panic!("it was not moved") };
-    assert!(is_synced(segments));
-}
-
-#[test]
-fn a_move_leaves_no_entries_in_rocksdb() {
-    let folder = tempfile::tempdir().unwrap();
-    let log = open(folder.path());
-    append(&log, 0..100);
-    log.upgrade();
-    drop(log);
-    assert!(Rocks::open(folder.path(), LOG).unwrap().disk_bytes() < 1 << 20);
-}
-
-#[test]
-fn a_copy_that_was_not_committed_is_deleted() {
-    let folder = tempfile::tempdir().unwrap();
-    let log = open(folder.path());
-    append(&log, 0..5);
-    drop(copy(&log).unwrap());
-    append(&log, 5..9);
-    drop(log);
-    let log = open(folder.path());
-    assert_holds(&log, 9);
-    assert!(log.can_upgrade() && !segments::has_segments(folder.path()));
-    log.upgrade();
-    assert_holds(&log, 9);
-}
-
-#[test]
-fn a_second_copy_keeps_no_segment_of_the_first() {
-    let folder = tempfile::tempdir().unwrap();
-    let log = open(folder.path());
-    append(&log, 0..5);
-    fs::write(folder.path().join("segment-0000000003.log"), "abandoned").unwrap();
-    log.upgrade();
-    drop(log);
+    write_old_log(folder.path(), 5);
+    fs::create_dir(folder.path().join("converted")).unwrap();
+    for name in ["segment.copying", "segment-0000000003.log", "converted/segment-0000000004.open"] {
+        fs::write(folder.path().join(name), "abandoned").unwrap();
+    }
     assert_holds(&open(folder.path()), 5);
+    assert_eq!(names(folder.path()), ["durable", SEGMENT]);
 }
 
 #[test]
-fn an_abandoned_copy_is_deleted_if_rocksdb_cannot_write() {
+fn a_log_on_rocksdb_that_has_lost_synced_writes_is_not_converted() {
     let folder = tempfile::tempdir().unwrap();
-    let log = open(folder.path());
-    append(&log, 0..5);
-    drop((copy(&log), log));
-    // In place of a full disk: RocksDB cannot create its lock file.
-    let obstacle = folder.path().join("LOCK");
-    fs::remove_file(&obstacle).and_then(|()| fs::create_dir(&obstacle)).unwrap();
-    assert!(matches!(RaftLog::open(folder.path(), LOG, STORE), Err(Damage::Io(_))));
-    assert!(!segments::has_segments(folder.path()));
-    fs::remove_dir(obstacle).unwrap();
+    write_old_log(folder.path(), 5);
+    rocks_files::wal_files(folder.path()).unwrap().iter().try_for_each(fs::remove_file).unwrap();
+    let before = names(folder.path());
+    assert!(matches!(RaftLog::open(folder.path(), OPTIONS), Err(Damage::Corrupt(_))));
+    assert_eq!(names(folder.path()), before);
+}
+
+/// Gives a log in segments the files that a start of 0.7.0 leaves.
+fn run_as_release_0_7(path: &Path) {
+    fs::rename(path.join(SEGMENT), path.join(FORMER_SEGMENT)).unwrap();
+    let mut moved = Batch::default();
+    moved.put(METADATA_FAMILY, b"moved_to_segments", b"");
+    OldLog::create(path).write(&moved, true);
+}
+
+#[test]
+fn segments_of_release_0_7_are_renamed_and_its_database_is_deleted() {
+    let folder = tempfile::tempdir().unwrap();
+    append(&open(folder.path()), 0..5);
+    run_as_release_0_7(folder.path());
+    assert_holds(&inspect(folder.path()).unwrap(), 5);
+    assert!(folder.path().join(FORMER_SEGMENT).exists());
+
     assert_holds(&open(folder.path()), 5);
+    assert_eq!(names(folder.path()), [SEGMENT]);
 }
 
 #[test]
 fn a_log_whose_segments_are_lost_is_refused() {
-    let folder = tempfile::tempdir().unwrap();
-    open(folder.path()).upgrade();
-    segments::remove_all_segments(folder.path()).unwrap();
-    assert!(matches!(RaftLog::open(folder.path(), LOG, STORE), Err(Damage::Corrupt(_))));
-}
-
-#[test]
-fn an_earlier_release_finds_the_current_store() {
-    let folder = tempfile::tempdir().unwrap();
-    let earlier = || Rocks::open(folder.path(), LOG).unwrap();
-    open(folder.path()).upgrade();
-    // As after a crash before the first store was named.
-    put_synced(&earlier(), STORE, b"");
-    drop(open(folder.path()));
-    assert_eq!(earlier().get(METADATA_FAMILY, STORE), None);
-    let log = open(folder.path());
-    let mut batch = Batch::default();
-    batch.put(METADATA_FAMILY, STORE, b"second");
-    log.write_synced(batch);
-    drop(log);
-    assert_eq!(earlier().get(METADATA_FAMILY, STORE).unwrap(), "second");
-    // As after a crash before the last step of that write.
-    put_synced(&earlier(), STORE, b"");
-    drop(open(folder.path()));
-    assert_eq!(earlier().get(METADATA_FAMILY, STORE).unwrap(), "second");
-}
-
-const SEGMENT: &str = "segment-0000000001.log";
-
-fn inspect(path: &Path) -> Result<RaftLog, Damage> {
-    RaftLog::inspect(path, LOG, STORE)
-}
-
-#[test]
-fn a_lost_row_of_rocksdb_costs_no_segment_and_is_written_again() {
-    let folder = tempfile::tempdir().unwrap();
-    let log = open(folder.path());
-    log.upgrade();
-    append(&log, 0..5);
-    drop(log);
-    rocks_files::remove_database_files(folder.path()).unwrap();
-    assert_holds(&open(folder.path()), 5);
-    assert!(
-        Rocks::open(folder.path(), LOG)
-            .unwrap()
-            .get(METADATA_FAMILY, stub::MOVED_MARKER_KEY)
-            .is_some()
-    );
-}
-
-#[test]
-fn the_stub_is_recreated_after_data_loss_and_not_after_another_error() {
-    let folder = tempfile::tempdir().unwrap();
-    put_synced(&Rocks::open(folder.path(), LOG).unwrap(), STORE, b"first");
-    let read_row = || {
-        stub::open_or_recreate(folder.path(), LOG).map(|rocks| rocks.get(METADATA_FAMILY, STORE))
-    };
-
-    // In place of a missing permission, which does not stop root: a link to itself.
-    let obstacle = folder.path().join("999999.log");
-    std::os::unix::fs::symlink(&obstacle, &obstacle).unwrap();
-    let refused = read_row();
-    assert!(matches!(&refused, Err(Damage::Io(why)) if why.contains("999999.log")), "{refused:?}");
-    fs::remove_file(obstacle).unwrap();
-    assert_eq!(read_row().unwrap().unwrap(), "first");
-
-    fs::remove_file(folder.path().join(rocks_files::CURRENT_FILE)).unwrap();
-    assert_eq!(read_row().unwrap(), None);
-}
-
-/// An earlier release appends, truncates and moves the log, and leaves the record as it is.
-#[test]
-fn the_record_stays_true_while_an_earlier_release_runs() {
-    for upgrades_first in [false, true] {
+    for is_of_release in [false, true] {
         let folder = tempfile::tempdir().unwrap();
         let log = open(folder.path());
-        if upgrades_first {
-            log.upgrade();
+        if is_of_release {
+            run_as_release_0_7(folder.path());
+        } else {
+            log.record().unwrap();
         }
-        append(&log, 0..5);
-        log.record_stop().unwrap();
         drop(log);
-        let earlier = open(folder.path());
-        earlier.upgrade();
-        append(&earlier, 5..100);
-        earlier.discard(ENTRIES_FAMILY, &95_u64.to_be_bytes());
-        assert!(!folder.path().join(SEGMENT).exists());
-        drop(earlier);
-        assert!(inspect(folder.path()).unwrap().gap().is_none());
+        segments::remove_all_segments(folder.path()).unwrap();
+        assert!(matches!(RaftLog::open(folder.path(), OPTIONS), Err(Damage::Corrupt(_))));
     }
 }
 
 #[test]
 fn a_clean_stop_vouches_for_the_end_of_the_log_only_until_the_next_start() {
-    for starts_again in [false, true] {
+    let starts: [fn(&Path); 3] = [|_| (), |path| drop(open(path)), run_as_release_0_7];
+    for (number, start) in starts.into_iter().enumerate() {
         let folder = tempfile::tempdir().unwrap();
         let log = open(folder.path());
-        log.upgrade();
         append(&log, 0..5);
         log.record_stop().unwrap();
         drop(log);
-        if starts_again {
-            // As an earlier release does. It may vote afterwards.
-            drop(Rocks::open(folder.path(), LOG).unwrap());
-        }
-        fs::remove_file(folder.path().join(SEGMENT)).unwrap();
+        // The member may vote after a start.
+        start(folder.path());
+        segments::remove_all_segments(folder.path()).unwrap();
         let last = inspect(folder.path()).ok().map(|log| log.gap().unwrap().last_key);
-        assert_eq!(last, (!starts_again).then_some(4));
+        assert_eq!(last, (number == 0).then_some(4), "{number}");
     }
 }
 
@@ -255,7 +162,6 @@ fn a_clean_stop_vouches_for_the_end_of_the_log_only_until_the_next_start() {
 fn a_record_that_is_lost_while_the_log_runs_is_a_gap_at_the_next_start() {
     let folder = tempfile::tempdir().unwrap();
     let log = open(folder.path());
-    log.upgrade();
     append(&log, 0..5);
     log.record().unwrap();
     let mut bytes = fs::read(folder.path().join(SEGMENT)).unwrap();

@@ -102,6 +102,7 @@ impl InspectedSegments {
         let directory = &*self.directory;
         match &self.state {
             InspectionOutcome::Whole { last, bytes, unsealed } => {
+                names::replace_former_names(directory)?;
                 let last = OpenSegment::reopen_for_append(directory, last, bytes)?;
                 // A killed process may have left the name of the last segment unsynced.
                 sync_directory(directory)?;

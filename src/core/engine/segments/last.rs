@@ -157,8 +157,7 @@ impl OpenSegment {
         Ok(())
     }
 
-    /// Checks the file, and rewrites it if another program has deleted it. Jobs that clean up text
-    /// logs match its `.log` extension, and earlier releases accept no other extension.
+    /// Checks the file, and rewrites it if another program has deleted it.
     pub(super) fn check_and_restore(&mut self, directory: &Path) -> io::Result<SegmentFileState> {
         let own = self.file.metadata()?;
         if own.len() < self.end as u64 || !self.has_intact_checked_bytes()? {

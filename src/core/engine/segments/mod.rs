@@ -1,7 +1,7 @@
 //! The raft log in append-only files, called segments. Each record is written once.
 //!
 //! ```text
-//! segment-0000000007.sealed   segment-0000000008.sealed   segment-0000000009.log
+//! segment-0000000007.sealed   segment-0000000008.sealed   segment-0000000009.open
 //! preamble, head, records…    preamble, head, records…    preamble, head, records…, zeros
 //! ```
 //!
@@ -37,5 +37,5 @@ mod tests;
 pub(super) use self::files::SegmentedLog;
 pub(super) use self::found::InspectedSegments;
 pub use self::names::SEALED;
-pub(super) use self::names::{has_segments, remove_all_segments};
+pub(super) use self::names::{has_segments, move_with_former_names, remove_all_segments};
 pub(super) use self::salvage::visit_intact_runs;

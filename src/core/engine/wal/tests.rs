@@ -4,9 +4,8 @@ use proptest::prelude::*;
 use tempfile::TempDir;
 
 use super::*;
-use crate::engine::{Batch, Engine as _, Family, Options, Rocks};
-
-const LOG: Options = Options { families: &["rows", "meta"], wal: true };
+use crate::engine::old_log::{OldLog, sync_mark};
+use crate::engine::{Batch, Family};
 
 /// A write-ahead log before a power cut.
 struct Written {
@@ -23,7 +22,7 @@ struct Written {
 fn written(unsynced: usize) -> Written {
     const BATCHES: usize = 24;
     let folder = tempfile::tempdir().unwrap();
-    let engine = Rocks::open(folder.path(), LOG).unwrap();
+    let mut engine = OldLog::create(folder.path());
     let path = log_files(folder.path()).pop().unwrap();
     let mut ends = Vec::new();
     let mut synced = 0;
@@ -31,11 +30,10 @@ fn written(unsynced: usize) -> Written {
         let mut batch = Batch::default();
         let size = [20, 300, 2_000, 9, 40_000, 700][number % 6];
         batch.put(Family(0), &number.to_be_bytes(), &vec![b'x'; size]);
-        if number < BATCHES - unsynced {
-            engine.write_synced(batch);
+        let is_synced = number < BATCHES - unsynced;
+        engine.write(&batch, is_synced);
+        if is_synced {
             synced = length(&path);
-        } else {
-            engine.write(batch);
         }
         ends.push(length(&path));
     }
@@ -116,21 +114,21 @@ fn whatever_a_power_cut_leaves_of_unsynced_batches_goes_up_to_the_last_whole_one
 /// two blocks.
 #[test]
 fn a_log_without_damage_stays_as_it_is_wherever_its_batches_begin() {
-    let put = |engine: &Rocks, size: usize, is_synced: bool| {
+    let put = |engine: &mut OldLog, size: usize, is_synced: bool| {
         let mut batch = Batch::default();
         batch.put(Family(0), b"key", &vec![b'x'; size]);
-        if is_synced { engine.write_synced(batch) } else { engine.write(batch) }
+        engine.write(&batch, is_synced);
     };
     let mut begins = BTreeSet::new();
     for size in BLOCK_BYTES - 100..BLOCK_BYTES - 30 {
         let folder = tempfile::tempdir().unwrap();
-        let engine = Rocks::open(folder.path(), LOG).unwrap();
+        let mut engine = OldLog::create(folder.path());
         let path = log_files(folder.path()).pop().unwrap();
-        put(&engine, size, true);
+        put(&mut engine, size, true);
         begins.insert(BLOCK_BYTES.saturating_sub(length(&path)));
-        put(&engine, 20, false);
+        put(&mut engine, 20, false);
         for _ in 0..2 {
-            put(&engine, 20, true);
+            put(&mut engine, 20, true);
             let bytes = fs::read(&path).unwrap();
             repair_files(std::slice::from_ref(&path), true).unwrap();
             assert!(fs::read(&path).unwrap() == bytes, "{size}: the log was cut");
@@ -184,7 +182,7 @@ fn a_value_that_looks_like_a_batch_proves_nothing() {
     let mut bytes = written.bytes.clone();
     let mut batch = vec![0xff; 8];
     batch.extend([1, 0, 0, 0, 3, 12]);
-    batch.extend(SyncMark { key: 7, synced: u64::MAX - 1 }.encode());
+    batch.extend(sync_mark(7, u64::MAX - 1));
     bytes.extend(vec![0; 2 * SECTOR_BYTES]);
     bytes.extend(encode_fragment(FULL_FRAGMENT, &batch));
     assert_eq!(written.repair(&bytes).unwrap(), start);
@@ -211,7 +209,7 @@ fn a_record_that_begins_inside_another_is_refused() {
 #[test]
 fn a_file_that_lost_its_end_takes_the_next_file_with_it() {
     let folder = tempfile::tempdir().unwrap();
-    let engine = Rocks::open(folder.path(), LOG).unwrap();
+    let mut engine = OldLog::create(folder.path());
     let mut number = 0u64;
     let mut put = |is_synced: bool| {
         let mut batch = Batch::default();
@@ -219,11 +217,7 @@ fn a_file_that_lost_its_end_takes_the_next_file_with_it() {
         batch.put(Family(1), b"kept", b"");
         number += 1;
         batch.put(Family(0), &number.to_be_bytes(), &vec![b'x'; 600_000]);
-        if is_synced {
-            engine.write_synced(batch);
-        } else {
-            engine.write(batch);
-        }
+        engine.write(&batch, is_synced);
         log_files(folder.path())
     };
     let synced = length(&put(true)[0]);

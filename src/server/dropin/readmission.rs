@@ -1,0 +1,46 @@
+//! Lets a removed member join as the member that an operator has added in its place
+//! (`kat_upkeep::readmission`). Its files are set aside, and its next start is that of a new member.
+
+use super::bootstrap::{BootstrapSettings, initial_cluster_urls};
+use super::settings::Settings;
+use crate::errors::Report;
+use crate::member::repair::Repairs;
+use crate::member::{Lock, MEMBER, Member, is_mount_point};
+use kat_upkeep::{readmission, scale};
+
+/// Returns whether a member that has learned of its removal at its start may join as a new member.
+pub(super) async fn may_join_again(settings: &Settings, member: &Member) -> bool {
+    let Some(joining) = settings.bootstrap.clone().filter(BootstrapSettings::is_joining) else {
+        return false;
+    };
+    // The next start will repeat this, so the flags must fit the cluster before a file is moved.
+    let Ok(origin) = joining.resolve_origin(member.peers()).await else { return false };
+    let old = member.replica().identity();
+    let new = origin.identity.member;
+    if origin.identity.cluster != old.cluster || settings.replica.force_new_cluster {
+        return false;
+    }
+
+    let member_dir = settings.data_dir.join(MEMBER);
+    let confirmed = if member_dir.is_symlink() || is_mount_point(&member_dir) {
+        Err("its directory member is a link or a mount point, and cannot be set aside")
+    } else {
+        let urls = initial_cluster_urls(&settings.flags);
+        readmission::confirm(member.peers(), old, new, &urls).await
+    };
+
+    if let Err(why) = confirmed {
+        let hint = "correct that, and start it again; or start it with an empty data directory";
+        let text = "this removed member keeps its data, and does not join as the new member";
+        tracing::warn!(event = "readmission_refused", %new, hint, "{text}: {why}");
+    }
+    confirmed.is_ok()
+}
+
+/// Sets the files of the stopped member aside, and returns the report that asks for a restart.
+pub(super) async fn set_member_aside(settings: &Settings, repairs: &Repairs) -> Report {
+    match Lock::hold(&settings.data_dir) {
+        Ok(_lock) => scale::move_removed_member_aside(repairs).await,
+        Err(report) => report,
+    }
+}
