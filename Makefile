@@ -36,14 +36,10 @@ export KAT_CHECKOUT := $(CURDIR)/.
 PEERS := $(TARGET)/peers
 CLIENTS := $(TARGET)/clients
 
-# The last release, 0.7.0. `make test-more` upgrades clusters from it, and from 0.5.0 and 0.4.0, whose
-# formats differ. With KAT_FULL=1, members also run beside 0.2.0, which has no scrub, repair or archive.
+# The last release, 0.7.0, from which `make test-more` upgrades clusters.
 LAST_RELEASE := c6eb3f0
 PREVIOUS := $(TARGET)/released/$(LAST_RELEASE)/kat-agent
 BASELINE := $(TARGET)/baseline/$(LAST_RELEASE)/kat-agent
-KAT_0_5 := $(TARGET)/released/d1b538d/kat-agent
-KAT_0_4 := $(TARGET)/released/3e35c1e/kat-agent
-KAT_0_2 := $(TARGET)/released/6331b73/kat-agent
 # KAT_FULL=1 adds the slow tests, and those with older versions. KAT_SLOW=1 also adds many seeds.
 FULL := $(KAT_FULL)$(KAT_SLOW)
 
@@ -157,11 +153,11 @@ test test-more: libraries
 		cargo test --lib --test tidy --test wire $(if $(filter test-more,$@),--test sim) \
 		--no-run --message-format json-render-diagnostics >'$(TARGET)/$@.json'
 	@$(LINKED) cargo test --no-run --quiet
-	@KAT_TOOLS='$(TARGET)' KAT_PREVIOUS='$(PREVIOUS)' KAT_0_2='$(KAT_0_2)' KAT_0_4='$(KAT_0_4)' \
-		KAT_0_5='$(KAT_0_5)' bash tests/run.sh $@ '$(TARGET)/$@.json' '$(TARGET)/logs/$@'
+	@KAT_TOOLS='$(TARGET)' KAT_PREVIOUS='$(PREVIOUS)' \
+		bash tests/run.sh $@ '$(TARGET)/$@.json' '$(TARGET)/logs/$@'
 
-# A tarball or a shallow clone lacks the releases, and their tests are skipped.
-test-more: clients buckets crates $(shell git cat-file -e 3e35c1e 2>/dev/null && echo previous)
+# A tarball or a shallow clone lacks the last release, and its tests are skipped.
+test-more: clients buckets crates $(shell git cat-file -e $(LAST_RELEASE) 2>/dev/null && echo previous)
 
 # The tests that make packages read the licences of all crates, and have no network.
 crates:
@@ -172,20 +168,17 @@ crates:
 doctests: libraries
 	$(LINKED) cargo test --doc -- src/lib.rs
 
-previous: $(PREVIOUS) $(KAT_0_5) $(KAT_0_4) $(if $(FULL),$(KAT_0_2))
+previous: $(PREVIOUS)
 
-# Built from the history of this repository, with their own lock files; 0.4.0 takes that of 0.5.0.
-# They share the dev profile and, from cargo 1.91 on, its dependencies. Their own crates are not
-# optimised, and have no checks.
-$(KAT_0_4): LOCK_OF := d1b538d
+# Built from the history of this repository. It shares the dev profile and, from cargo 1.91 on, its
+# dependencies. Its own crates are not optimised, and have no checks.
 $(TARGET)/released/%/kat-agent: | libraries
 	@echo '==> building release $*'
 	rm -rf '$(@D)' && mkdir -p '$(@D)/source'
 	git archive $* | tar -x -C '$(@D)/source'
-	git show $(or $(LOCK_OF),$*):Cargo.lock >'$(@D)/source/Cargo.lock'
 	sed -n '/^kat-/d; /^\[profile\.dev/,/^$$/p' Cargo.toml >'$(@D)/source/dev.toml'
 	$(LINKED) cd '$(@D)/source' && CARGO_BUILD_BUILD_DIR='$(TARGET)' CARGO_TARGET_DIR=target \
-		cargo build $(if $(LOCK_OF),,--locked) --config dev.toml \
+		cargo build --locked --config dev.toml \
 		--config profile.dev.debug-assertions=false --config profile.dev.overflow-checks=false
 	cp '$(@D)/source/target/debug/kat-agent' '$@.new' && rm -rf '$(@D)/source' && mv '$@.new' '$@'
 

@@ -31,11 +31,11 @@
 //! ```
 //!
 //! Each crate is a folder of `src/`. A program may depend on `kat-state` alone. The other inner
-//! crates promise nothing; `released.rs` keeps the paths of earlier releases.
+//! crates promise nothing.
 //!
 //! A module imports only from lower layers, and only `replica` uses both `consensus` and `store`.
 //! The compiler enforces the order of the crates, and `tests/tidy.rs` the order within each crate.
-//! Only a few modules may use each large dependency: raft in `consensus`, RocksDB in five files of
+//! Only a few modules may use each large dependency: raft in `consensus`, RocksDB in a few files of
 //! `engine`, rustls in `net/tls/`, clap in `cli`, etcd-client in `state`. `tests/tidy/wrappers.rs`
 //! has the whole list.
 //!
@@ -94,13 +94,13 @@
 //! | a field of Range † | `proto/etcd/rpc.proto`, `core/store/` (`read/`, `cost/estimate.rs`) |
 //! | a field of Put † | `proto/etcd/rpc.proto`, `core/store/` (`write.rs`, `txn.rs`) |
 //! | a new RPC † | `proto/etcd/rpc.proto`, `wire/api/services/` |
-//! | an HTTP route | `wire/api/` (`http/router.rs`, `gateway/routes.rs`), `docs/formats.md` |
+//! | an HTTP route | `wire/api/` (`http/router.rs`, `gateway/routes.rs`), `wire/routes.md` |
 //! | locks and elections | `wire/api/services/contender.rs` |
 //! | a setting of HTTP/2 | `net/http2.rs` |
 //! | how certificates are verified | `net/tls/` (`verifier.rs`, `chain.rs`) |
 //! | a row on disk | `core/store/schema.rs`, `core/consensus/rows.rs` |
 //! | large values, and reads from a slow disk | `core/store/rows/`, `core/engine/prefetch.rs` |
-//! | the files of the raft log | `core/engine/segments/`; the move from RocksDB: `raft_log/` |
+//! | the files of the raft log | `core/engine/segments/`; old logs: `raft_log/` |
 //! | snapshot files, to and from etcd | `core/store/snapshot/` (`export.rs`, `import.rs`) |
 //! | snapshots between members | `core/store/snapshot/stream.rs`, `wire/transport/snapshot/` |
 //! | the content of a log entry | `proto/kat/log.proto`, `core/store/command.rs` |
@@ -155,14 +155,6 @@
 pub use kat_server::embed;
 #[doc(inline)]
 pub use kat_state as state;
-
-mod released;
-
-#[cfg(feature = "program")]
-#[doc(hidden)]
-pub use released::cli;
-#[doc(hidden)]
-pub use released::{agent, api, consensus, endpoint, engine, ids, proto, replica, store};
 
 /// Compiles the examples of the manual and of `embed`, which name this crate.
 #[cfg(doctest)]

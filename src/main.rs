@@ -1,4 +1,4 @@
-//! The binary `kat-agent`. `kat::cli` parses its command line.
+//! The binary `kat-agent`. `kat_cli` parses its command line.
 
 use std::io::Write as _;
 use std::process::ExitCode;
@@ -14,8 +14,8 @@ static MEMORY: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 /// be closing a store that is already on disk, and would abort on a destroyed mutex.
 fn main() {
     kat_server::member::on_memory_pressure(return_freed_memory);
-    let exit = kat::cli::main();
-    kat::agent::flush_log();
+    let exit = kat_cli::main();
+    kat_server::log::flush();
     std::io::stdout().flush().ok();
     let code = (0..=u8::MAX).find(|code| ExitCode::from(*code) == exit);
     signal_hook::low_level::exit(code.map_or(1, i32::from));

@@ -56,7 +56,6 @@ const OPEN_TO_ALL: [&str; 5] = ["budget", "tasks", "properties", "rng", "seed"];
 /// API.
 const UNLAYERED: &[&str] = &[
     "src/lib.rs",
-    "src/released.rs",
     "src/main.rs",
     "src/build.rs",
     "src/core/lib.rs",

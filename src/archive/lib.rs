@@ -96,11 +96,3 @@ pub use settings::{Credentials, Key, Location, Settings, VARIABLES};
 pub use storage::{Role, SkipAhead, Storage, Upload};
 pub use timeline::{ClockStep, Span, Summary, Timeline, VerificationResult};
 pub use writer::{CertificateFiles, Writer};
-
-// The names that release 0.5.0 has for these types.
-#[doc(hidden)]
-pub use self::{
-    ArchiveListing as Listed, CertificateFiles as Files, HistoryReader as Past,
-    ListArchive as Open, ListingDepth as Reach, RestorePoint as Point, RestoreSummary as Restored,
-    RestoreTarget as Wanted, SkipAhead as Skip, VerificationResult as Check,
-};

@@ -60,8 +60,7 @@ pub enum Target {
 pub struct Arguments {
     pub target: Target,
     pub confirm: bool,
-    /// Whether the client understands [`Report::lost`]. A 0.3.0 client gets a loss as an error.
-    #[serde(default)]
+    /// Always true: without it, a member of 0.7.0 returns an error in place of [`Report::lost`].
     pub reads_lost: bool,
 }
 
@@ -538,7 +537,3 @@ impl UndoPlanner<'_> {
         Ok(began)
     }
 }
-
-// The names that release 0.5.0 has for these types.
-#[doc(hidden)]
-pub use self::ExpectedObjects as Expected;

@@ -266,7 +266,3 @@ fn verify_all_objects(archive: &Archive, timeline: &mut Timeline) -> Result<()> 
     *timeline = shorter;
     damage::find_damaged_objects(archive, timeline)?.map_or(Ok(()), Err)
 }
-
-// The names that release 0.5.0 has for these types.
-#[doc(hidden)]
-pub use self::{ExpectedState as Expected, VerifyReport as Verified};

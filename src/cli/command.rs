@@ -20,7 +20,7 @@
 //!    `BESIDE_NODE` in `released/interface.rs`, so that the next release records its JSON fields.
 //!
 //! A command for nodes only has its logic in `src/node/commands/`. Its route on the admin socket
-//! goes into `runtime/admin_routes.rs` and `docs/formats.md`. Every command follows these rules:
+//! goes into `runtime/admin_routes.rs` and `wire/routes.md`. Every command follows these rules:
 //!
 //! - The help begins with examples. A command that reads has `-o json`. A command that changes
 //!   something has `--dry-run`, and prints the next step.

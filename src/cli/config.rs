@@ -11,9 +11,7 @@ use clap::{Args, Subcommand};
 use serde_json::{Map, Value as Json, json};
 
 use crate::global::{GlobalArgs, OutputFormat, block_on, escape_control_characters, print_error};
-use kat_node::{
-    AppliedConfig, ApplyScope, Paths, apply_config_fields, choose_paths, place_of, remember,
-};
+use kat_node::{AppliedConfig, ApplyScope, Paths, apply_config, choose_paths, place_of, remember};
 use kat_server::config::{
     Change, ChangeTiming, Changes, Config, ConfigSource, Difference, EXAMPLE, Inputs,
     InvalidConfig, Override, Problem, ProblemKind, Purpose, load, schema,
@@ -205,7 +203,7 @@ fn run_apply(
     format: OutputFormat,
 ) -> Result<CommandOutput, Failure> {
     let file = file.map(ConfigSource::of_flag);
-    let applied = block_on(apply_config_fields(inputs.clone(), file, scope, is_dry_run))??;
+    let applied = block_on(apply_config(inputs.clone(), file, scope, is_dry_run))??;
     let text = match format {
         OutputFormat::Text => changes_text(&applied, is_dry_run),
         OutputFormat::Json => format!("{}\n", json!(applied)),
@@ -244,9 +242,6 @@ fn changes_text(applied: &AppliedConfig, is_dry_run: bool) -> String {
 
     if !refused.is_empty() && !changed.is_empty() && !is_dry_run {
         line("The other changes were applied.".to_owned());
-    }
-    if changed.iter().any(|change| change.field == "prefixQuotas") {
-        line("Nodes of 0.2.0 enforce no quotas of prefixes; the status names them.".to_owned());
     }
 
     let needs_restart = changed.iter().any(|change| change.effect == ChangeTiming::Restart);

@@ -6,7 +6,7 @@ use crate::global::{block_on, environment_variables, print, print_fatal};
 use crate::version;
 use kat_server::dropin::{
     FlagError, Flags, ProcessExit, Settings, help as etcd_help, is_proxy,
-    log_refusal as log_etcd_refusal, proxy_help, run_proxy_until_signal, serve as serve_etcd,
+    log_refusal as log_etcd_refusal, proxy_help, run_proxy, serve as serve_etcd,
     start_log as start_etcd_log,
 };
 use kat_server::process::allow_restart;
@@ -49,7 +49,7 @@ pub(crate) fn run(arguments: &[String]) -> ExitCode {
             print(help.trim_end());
             return ExitCode::SUCCESS;
         }
-        return match block_on(run_proxy_until_signal(arguments)) {
+        return match block_on(run_proxy(arguments)) {
             Ok(Err(error)) => {
                 print_fatal(format_args!("Error: {error}"));
                 ExitCode::FAILURE

@@ -103,14 +103,8 @@ async fn finish_migration(args: &FinishArgs) -> Result<FinishResponse, Report> {
 /// Has a member check that all members run kat, and have the same data.
 async fn check_members(member: &Connection) -> Result<(), Report> {
     let call = || send_query(member, FINISH_CHECK_QUERY, "null".into(), FINISH_CALL_TIMEOUT);
-    match retry_while_transient(call, is_unavailable).await {
-        Ok(_) => Ok(()),
-        Err(why) if why.code() == Code::Unimplemented => {
-            let what = format!("{} runs an earlier release, which has no dry run", member.url);
-            Err(Kind::UNSUPPORTED.report(what, "upgrade it, or name another with --endpoints"))
-        }
-        Err(why) => Err(finish_error_report(&member.url, &why)),
-    }
+    let checked = retry_while_transient(call, is_unavailable).await;
+    checked.map(drop).map_err(|why| finish_error_report(&member.url, &why))
 }
 
 fn is_unavailable(why: &Status) -> bool {

@@ -63,7 +63,6 @@ pub(crate) fn run(args: &RotateCaArgs, global: &GlobalArgs) -> Result<(), Failur
         return Ok(());
     }
 
-    check_node_version(&state)?;
     // An earlier command has already instructed the nodes to drop the old CA.
     let is_decided = state.finishes || state.is_unreported;
     if args.confirm.is_some() || !(args.keep_old || is_decided) {
@@ -153,17 +152,6 @@ async fn advance_rotation(inputs: Inputs, goal: RotationGoal) -> Result<Rotation
         sleep(ROTATION_POLL_EVERY).await;
         state = node.post("/certs/rotate", &RotationGoal::Look).await?;
     }
-}
-
-/// Fails if the local node runs an older version of kat, which would not replace its private key in
-/// a CA rotation.
-fn check_node_version(state: &RotationState) -> Result<(), Report> {
-    if state.replaces_key {
-        return Ok(());
-    }
-    let what = "the CA cannot be rotated now: this node runs an older version of kat";
-    let fix = "restart it with this version, and run the same command again";
-    Err(Kind::UNSAFE.report(what, fix).because("it would keep its key; nothing was changed"))
 }
 
 /// Fails if a removed member has had the current CA's private key. It runs when `rotate-ca` only

@@ -49,8 +49,8 @@ pub(crate) struct ScrubArgs {
     endpoints: EndpointArgs,
 }
 
-/// One member's result of a scrub (the integrity check of its files and store). A member that does
-/// not support scrubs has no outcome and no error.
+/// One member's result of a scrub (the integrity check of its files and store). A member that runs
+/// stock etcd has no outcome and no error.
 #[derive(Debug, Serialize)]
 struct MemberScrubResult {
     id: String,
@@ -208,7 +208,7 @@ fn check_results(members: &[MemberScrubResult]) -> Result<(), Report> {
         if names.is_empty() { None } else { Some(names.join(", ")) }
     };
 
-    if let Some(names) = names(&|member| has(member, FindingKind::PeerDiffers)) {
+    if let Some(names) = names(&|member| has(member, FindingKind::Disputed)) {
         let what = format!("the scrub has found damage or differences on {names}");
         let fix = "kat-agent status   shows whether a repair follows, or else what to do";
         return Err(Kind::SCRUB_DAMAGE.report(what, fix));

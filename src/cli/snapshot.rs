@@ -24,7 +24,7 @@ use crate::progress;
 use crate::restore_args::{RestoreArgs, archive_to_restore, member_to_restore};
 use kat_node::{
     ListedSnapshot, Progress, RestoreOptions, RestorePlan, SavedSnapshot, SnapshotNotes,
-    SnapshotTarget, list_snapshots, plan_from, save_remote, save_to_series, save_with_warning,
+    SnapshotTarget, list_snapshots, plan_restore, save_remote, save_snapshot, save_to_series,
     upload_snapshot,
 };
 use kat_proto::units::{duration, size};
@@ -184,7 +184,7 @@ async fn run_save(
     } else {
         let inputs = global.with_absolute_data_dir().config_inputs();
         warn_of_invalid_file(&inputs);
-        let work = save_with_warning(inputs, target, progress.clone());
+        let work = save_snapshot(inputs, target, progress.clone());
         progress::run_with_progress(&progress, work).await.map_err(with_endpoints_hint)?
     };
 
@@ -384,7 +384,7 @@ async fn restore_node(
             chosen = Some(state);
             Ok(Some(fetched))
         };
-        Ok((plan_from(&inputs, &options, fetch, progress)?, chosen))
+        Ok((plan_restore(&inputs, &options, fetch, progress)?, chosen))
     };
     let (mut planned, chosen) = progress::run_blocking_with_progress(&progress, planning).await?;
     // These flags set how far the revision of the restored store is raised.

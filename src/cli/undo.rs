@@ -79,7 +79,6 @@ pub(crate) fn run(args: &UndoArgs, global: &GlobalArgs) -> Result<(), Failure> {
 
     let (mut report, asked): (Report, _) = block_on(async {
         let member = ArchiveSourceArgs::default().member_to_query(&args.endpoints, global).await?;
-        // With `reads_lost`, the member lists lost objects in the report, and does not fail.
         let arguments = Arguments { target, confirm, reads_lost: true };
         query_member(&member, QUERY, &arguments, UNDO_QUERY_TIMEOUT).await
     })??;

@@ -133,14 +133,6 @@ async fn open_connection(
     }
 }
 
-impl ClientTls {
-    /// Creates a gRPC channel with these TLS settings and HTTP/2 keep-alive pings ([`with_pings`]).
-    #[doc(hidden)]
-    pub fn channel_with_pings(&self, endpoint: &str) -> Result<Channel, http::Error> {
-        with_pings(endpoint, Some(self))
-    }
-}
-
 /// Returns the endpoint as a URL: a bare `host:port` gets the scheme `http://`.
 pub fn with_scheme(endpoint: &str) -> String {
     if endpoint.contains("://") { endpoint.to_owned() } else { format!("http://{endpoint}") }

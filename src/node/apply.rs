@@ -78,15 +78,6 @@ pub struct AppliedConfig {
 pub async fn apply_config(
     inputs: Inputs,
     file: Option<ConfigSource>,
-    is_dry_run: bool,
-) -> Result<Changes, Failure> {
-    Ok(apply_config_fields(inputs, file, ApplyScope::Edited, is_dry_run).await?.changes)
-}
-
-/// Applies a file like [`apply_config`], with a choice of its fields.
-pub async fn apply_config_fields(
-    inputs: Inputs,
-    file: Option<ConfigSource>,
     scope: ApplyScope,
     is_dry_run: bool,
 ) -> Result<AppliedConfig, Failure> {

@@ -39,8 +39,7 @@ impl AgentId {
         AgentId::from_low_bits(member.map_or_else(random_u64, |member| member.identity().member.0))
     }
 
-    /// Returns the owner of an election key; `None` for a key of another program, or of an agent
-    /// before 0.5.0.
+    /// Returns the owner of an election key; `None` for a key of another program.
     pub(super) fn from_election_key(key: &str) -> Option<AgentId> {
         let lease = u64::from_str_radix(key.rsplit('/').next()?, 16).ok()?;
         (lease >> 40 == LEASE_ID_PREFIX).then(|| AgentId::from_low_bits(lease >> 16))
@@ -120,7 +119,7 @@ pub(super) async fn remove_stale_keys(
 pub(super) async fn withdraw_from_election(local: &NodeContext, member: &Member) {
     let store = &*local.state;
     let node = member.name.as_str();
-    // A key without an agent id, as before 0.5.0, is matched by the node name alone.
+    // A key without an agent id, which `etcdctl elect` writes, is matched by the node name alone.
     let is_of_member = |kv: &KV| {
         kv.value == node.as_bytes()
             && AgentId::from_election_key(&kv.key)

@@ -26,8 +26,7 @@ pub(super) const CLUSTER_UID_KEY: &str = "/kat/config/cluster_uid";
 pub(super) const CLUSTER_NAME_KEY: &str = "/kat/config/cluster_name";
 pub(super) const CLUSTER_CONFIG_KEY: &str = "/kat/config/cluster_config";
 
-/// The field of the stored configuration that holds the cluster UID. Releases up to 0.4.0 ignore
-/// it.
+/// The field of the stored configuration that holds the cluster UID.
 const UID_FIELD: &str = "clusterUID";
 /// How long to wait before accepting a changed configuration that has no UID field. If a mirror
 /// copied it from another cluster, that cluster's UID key arrives within this time.

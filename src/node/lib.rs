@@ -23,7 +23,7 @@
 //! - The node reads and writes its keys like any client, through `kat_state`. For members,
 //!   status and backups it uses the replica directly.
 //!
-//! This crate is a part of `kat`, and promises nothing by itself.
+//! This crate is internal to `kat`, and has no stable interface.
 
 mod access;
 pub mod admin;
@@ -60,7 +60,7 @@ mod rng;
 mod seed;
 
 pub use access::wire::{LagCause, LaggingMember, RevocationResult, RotationGoal, RotationState};
-pub use apply::{AppliedConfig, ApplyScope, apply_config, apply_config_fields};
+pub use apply::{AppliedConfig, ApplyScope, apply_config};
 pub use backup::Progress;
 pub use backup::directory::BACKUP_RECORD_FILE;
 pub use backup::partial::{PartialFile, cannot_write};
@@ -68,9 +68,7 @@ pub use backup::revision::check_revision_flags;
 pub use commands::cert::{
     CertificateTerms, ClientFiles, issue_certificate, list_certificates, write_certificate,
 };
-pub use commands::client_only::{
-    RemoteStore, init_client_only, run_client_only, with_external_store,
-};
+pub use commands::client_only::{RemoteStore, with_external_store};
 pub use commands::init::{init, plan};
 pub use commands::join::{JoinRequest, join};
 pub use commands::join_service::{join_for_service, joins_as_service, start_joined_service};
@@ -81,21 +79,19 @@ pub use commands::recover::{StoppedNode, examine};
 pub use commands::run::{run, run_or_init};
 pub use commands::snapshot_list::{ListedSnapshot, list as list_snapshots};
 pub use commands::snapshot_restore::{
-    ArchiveSnapshot, PlannedRestore, RestoreOptions, RestorePlan, RestoreResult,
-    plan as plan_restore, plan_from,
+    ArchiveSnapshot, PlannedRestore, RestoreOptions, RestorePlan, RestoreResult, plan_restore,
 };
 pub use commands::snapshot_save::{
-    SavedSnapshot, SnapshotNotes, SnapshotTarget, save as save_snapshot, save_remote,
-    save_with_warning,
+    SavedSnapshot, SnapshotNotes, SnapshotTarget, save_remote, save_snapshot,
 };
 pub use commands::snapshot_series::save_to_series;
 pub use commands::snapshot_upload::upload_snapshot;
 pub use commands::start_check::check_start;
-pub use commands::status::{Status, StoppedStatus, status, verdict};
+pub use commands::status::{StoppedStatus, verdict};
 pub use commands::token_file::{read as read_secret, unreadable as unreadable_token};
 pub use context::facts::{
-    Alarm, AuthorityFacts, Backup, Checks, ClusterStatus, DiskSpace, Fault, Health, KatLeader,
-    LargePrefix, LogPosition, MemberState, NodeFacts, NodeStatus, Problem, Role,
+    Alarm, AuthorityFacts, Backup, Checks, DiskSpace, Fault, Health, KatLeader, LargePrefix,
+    LogPosition, MemberState, NodeFacts, NodeStatus, Role,
 };
 pub use dashboard::{node_page_link, serve as serve_dashboard};
 pub use data_dir::paths::{Paths, choose as choose_paths};
@@ -105,12 +101,3 @@ pub use join::{JoinProgress, NewToken, OnJoinProgress, Removal, TokenRow};
 pub use moves::reconnect::{ROUTE as RECONNECT, Reconnection};
 pub use runtime::lifecycle::{OnReady, ReadyInfo};
 pub use status::{ClusterSetup, Verdict, at_endpoints, direct_fixes, judge};
-
-// The names that release 0.5.0 has for these types.
-#[doc(hidden)]
-pub use self::{
-    ArchiveSnapshot as Fetched, ClusterSetup as Setup, LagCause as Cause, LaggingMember as Laggard,
-    LogPosition as Position, PartialFile as Partial, ReadyInfo as Ready, RestoreResult as Restored,
-    RevocationResult as Revoked, RotationGoal as Goal, SavedSnapshot as Saved,
-    SnapshotTarget as Target,
-};

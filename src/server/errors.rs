@@ -36,7 +36,6 @@ impl Failure {
     }
 
     /// Returns the reason in one line, for a field of the log.
-    #[doc(hidden)]
     pub fn summary(&self) -> String {
         let error = &self.to_json()["error"];
         let text = |name: &str| error[name].as_str().unwrap_or_default().to_owned();

@@ -281,10 +281,6 @@ pub async fn raise_alarm(replica: &Replica, member: MemberId) {
     }
 }
 
-// The names that release 0.5.0 has for these types.
-#[doc(hidden)]
-pub use self::CheckIntervals as Checks;
-
 #[cfg(test)]
 mod tests {
     use super::*;

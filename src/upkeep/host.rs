@@ -20,7 +20,7 @@ use kat_proto::report::Report;
 pub type Gauge = (&'static str, &'static str, i64);
 
 /// Names one of a member's directories or side files. A side file is a small JSON file with repair
-/// or scrub state, which earlier releases ignore.
+/// or scrub state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum MemberPath {
     /// The directory with the raft log and the stores.

@@ -92,10 +92,3 @@ pub use self::network::{Network, PeerIdentity, QueryError};
 pub use self::statefulset::{
     FIRST_PODS, Kubernetes, KubernetesError, MEMBER_PODS_MAX, StatefulSet, WaitReason,
 };
-
-// The names that release 0.5.0 has for these types.
-#[doc(hidden)]
-pub use self::{
-    BootstrapFacts as Bootstrapped, KubernetesError as Unread, MemberPath as Place,
-    PeerIdentity as Responder, QueryError as Unanswered, WaitReason as Wait,
-};

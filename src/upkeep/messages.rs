@@ -61,7 +61,7 @@ pub struct ClaimantInfo {
 #[serde(rename_all = "camelCase")]
 pub struct ClaimRequest {
     pub(crate) name: String,
-    /// The peer URLs of the sender, if it does not know its old member ID.
+    /// The peer URLs of the sender, which identify its member if it does not know the old ID.
     pub peer_urls: Vec<String>,
     pub(crate) old: Option<u64>,
     pub(crate) number: u64,
@@ -100,7 +100,3 @@ pub enum Decision {
     /// The member has reached the daily limit of replacements.
     Limit(String),
 }
-
-// The names that release 0.5.0 has for these types.
-#[doc(hidden)]
-pub use self::{ClaimRequest as Asked, ClaimantInfo as Introduction, FetchRequest as Fetch};

@@ -24,8 +24,6 @@ pub struct PeerIdentity {
     pub member: Option<MemberId>,
     /// The process's applied index, or 0 if unknown.
     pub applied: LogIndex,
-    /// The process's kat release, if it reports one.
-    pub release: Option<String>,
     /// The origin of the process's cluster, if it reports one.
     pub history: Option<History>,
     /// The process's member list. Empty if it is a new learner, or refuses the caller.
@@ -35,7 +33,7 @@ pub struct PeerIdentity {
 /// The reason why a member has not answered a query.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum QueryError {
-    /// The member runs stock etcd, or a release of kat without this query.
+    /// The member runs stock etcd, or an earlier release of kat without this query.
     #[error("it runs etcd or an earlier release of kat")]
     Unsupported,
     /// The member is down, or the query has failed there.

@@ -16,9 +16,8 @@ use futures::stream::FuturesUnordered;
 use crate::messages::{Call, ClaimRequest, ClaimantInfo, Decision, Reply};
 use crate::network::Network;
 use crate::sizing;
-use crate::states::{PeerRepairState, query_repair_states};
+use crate::states::query_repair_states;
 use crate::succession::{self, Claim, Cluster, Denial, Step, decide, find};
-use crate::turns::State::Older;
 use kat_core::replica::{Identity, Replica};
 use kat_core::store::{Caller, Request};
 use kat_proto::etcdserverpb::Member;
@@ -33,8 +32,7 @@ const REPLACEMENT_DECISION_TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) const FOLLOWER_CATCH_UP_WAIT: Duration = Duration::from_millis(250);
 
 const NO_LEADER_REASON: &str = "the other members have no raft leader";
-const LEADER_TOO_OLD_REASON: &str =
-    "the raft leader runs stock etcd, or a release of kat that replaces no member";
+const MIGRATING_REASON: &str = "the raft leader runs stock etcd, which replaces no member";
 
 impl From<Denial> for Decision {
     fn from(denial: Denial) -> Decision {
@@ -61,30 +59,14 @@ pub(crate) async fn is_pod_empty(network: &dyn Network, urls: &[String]) -> Opti
     Some(pod.is_empty)
 }
 
-/// Checks that the raft leader, one of `others`, could replace this member under a new ID. Fails
-/// with the reason if the leader would never do so.
-pub(crate) fn check_replaceable(
-    network: &dyn Network,
-    replica: &Replica,
-    others: &[PeerRepairState],
-) -> Result<(), String> {
-    check_leader_release(replica.status().leader, others)?;
+/// Checks that the raft leader could replace this member under a new ID. Fails with the reason if
+/// the leader would never do so.
+pub(crate) fn check_replaceable(network: &dyn Network, replica: &Replica) -> Result<(), String> {
     let claim =
         Claim { name: String::new(), peer_urls: Vec::new(), old: Some(replica.identity().member) };
     with_cluster_view(network, replica, &[], &[], |cluster| {
         find(&claim, cluster).map(drop).map_err(|why| why.to_string())
     })
-}
-
-/// Fails if the raft leader is one of `others`, and its release replaces no member.
-fn check_leader_release(
-    leader: Option<MemberId>,
-    others: &[PeerRepairState],
-) -> Result<(), String> {
-    if others.iter().any(|other| Some(other.peer.id) == leader && other.peer.state == Older) {
-        return Err(LEADER_TOO_OLD_REASON.to_owned());
-    }
-    Ok(())
 }
 
 async fn query_closed_members(network: &dyn Network, urls: &[String]) -> Vec<ClaimantInfo> {
@@ -102,8 +84,6 @@ pub(crate) async fn request_new_member_id(
     urls: &[String],
 ) -> Decision {
     let Claim { name, peer_urls, old } = claim.clone();
-    // A leader of 0.3.0 would move a member with a known id to these URLs.
-    let peer_urls = if old.is_some() { Vec::new() } else { peer_urls };
 
     // The number identifies this process, so that the leader can recognize it at its peer URL.
     let number = network.beacon().introduce().number;
@@ -114,7 +94,7 @@ pub(crate) async fn request_new_member_id(
         urls.iter().map(|url| request_replacement_via(network, url, cluster, &asked)).collect();
     let mut of_follower = None;
     let mut failures = Vec::new();
-    let mut has_older = false;
+    let mut has_stock = false;
     while let Some(reply) = replies.next().await {
         match reply {
             Ok(Some(Reply::Leader(decision))) => return decision,
@@ -127,8 +107,8 @@ pub(crate) async fn request_new_member_id(
                 of_follower = of_follower.or(Some(decision));
             }
 
-            // The member runs an older release, which lacks the route.
-            Ok(None) => has_older = true,
+            // The member runs stock etcd, which lacks the route.
+            Ok(None) => has_stock = true,
             Err(why) => failures.push(why),
         }
     }
@@ -136,8 +116,8 @@ pub(crate) async fn request_new_member_id(
     if let Some(decision) = of_follower {
         return decision;
     }
-    if has_older {
-        return Decision::Denied(LEADER_TOO_OLD_REASON.to_owned());
+    if has_stock {
+        return Decision::Denied(MIGRATING_REASON.to_owned());
     }
 
     // The replies arrive in any order; sorting keeps the message the same between attempts.
@@ -169,7 +149,7 @@ async fn request_replacement_via(
     // The follower's reply stands only if its leader cannot be reached.
     let of_leader = network.request_json(leader, call, limit).await;
     Ok(match of_leader {
-        Ok(None) => Some(Reply::Leader(Decision::Denied(LEADER_TOO_OLD_REASON.to_owned()))),
+        Ok(None) => Some(Reply::Leader(Decision::Denied(MIGRATING_REASON.to_owned()))),
         Ok(of_leader) => of_leader,
         Err(_) => reply,
     })
@@ -382,19 +362,4 @@ fn with_cluster_view<T>(
         matched,
         now: network.clock().time(),
     })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::turns::State::Serving;
-
-    #[test]
-    fn an_older_release_prevents_a_replacement_only_as_the_leader() {
-        let others = [PeerRepairState::of(2, Older), PeerRepairState::of(3, Serving)];
-        let check = |leader: Option<u64>| check_leader_release(leader.map(MemberId), &others);
-        assert_eq!(check(Some(2)), Err(LEADER_TOO_OLD_REASON.to_owned()));
-        assert_eq!(check(Some(3)), Ok(()));
-        assert_eq!(check(None), Ok(()));
-    }
 }

@@ -137,14 +137,11 @@ async fn query_repair_state_at(
         responder => Some(responder.ok()?),
     };
 
-    // Stock etcd and a kat release without repairs announce nothing, so their identity stands in.
+    // Stock etcd announces nothing, so its identity stands in.
     let theirs = match (announced, &responder) {
-        (None, Some(older)) => Announcement {
-            cluster: older.cluster.0,
-            member: older.member.unwrap_or_default().0,
-            history: older.history.map(|origin| [origin.revision, origin.checksum, origin.run]),
-            state: if network.is_migrated(url).await? { State::Older } else { State::Migrating },
-            applied: older.applied.0,
+        (None, Some(stock)) => Announcement {
+            cluster: stock.cluster.0,
+            state: State::Migrating,
             ..Announcement::default()
         },
         (announced, _) => announced?,
@@ -189,11 +186,7 @@ pub(crate) async fn query_store_bytes(
     0
 }
 
-/// Fetches the announcement at a peer URL. Returns `None` if that process does not support repairs.
+/// Fetches the announcement at a peer URL. Returns `None` if that process is stock etcd.
 async fn fetch_announcement(network: &dyn Network, url: &str) -> io::Result<Option<Announcement>> {
     network.request_json(url, Call::State, STATE_QUERY_TIMEOUT).await
 }
-
-// The names that release 0.5.0 has for these types.
-#[doc(hidden)]
-pub use self::TransferRefusal as Withheld;

@@ -19,8 +19,6 @@ pub enum State {
     /// The member runs, and knows of no damage.
     #[default]
     Serving,
-    /// The member runs a release of kat that does not support repairs.
-    Older,
     /// The member runs stock etcd, or its cluster may still have such members.
     Migrating,
     /// The member's store is damaged or disputed, but the member still votes.
@@ -89,15 +87,12 @@ pub enum Obstacle {
     /// No member that answers can send a store that is recent enough for this member's log.
     #[error("no member that answers has an intact, undisputed store that is recent enough")]
     NoSource,
-    /// All other members run a release that cannot send its store.
-    #[error("the other members run a release that cannot send its store")]
-    Older,
 }
 
 impl Obstacle {
     /// Returns whether the obstacle is permanent, so that waiting cannot help.
     pub fn is_final(self) -> bool {
-        matches!(self, Obstacle::Alone | Obstacle::Migration | Obstacle::Older)
+        matches!(self, Obstacle::Alone | Obstacle::Migration)
     }
 
     /// Returns whether the member `own` keeps announcing that it will be repaired next while it
@@ -119,9 +114,7 @@ impl View<'_> {
             return Err(Obstacle::Closed(closed.id));
         }
 
-        let works = |peer: &&Peer| {
-            applied <= peer.applied && (peer.leader.is_some() || peer.state == State::Older)
-        };
+        let works = |peer: &&Peer| applied <= peer.applied && peer.leader.is_some();
         if self.answering_other_voters().filter(works).count() <= self.voters.len() / 2 {
             return Err(Obstacle::Quorum);
         }
@@ -138,13 +131,10 @@ impl View<'_> {
         let fits = |peer: &&Peer| peer.state == State::Serving && cut <= peer.applied;
         let mut sources: Vec<_> = self.peers.iter().filter(fits).collect();
         sources.sort_by_key(|peer| Reverse((peer.leader == Some(peer.id), peer.applied)));
-        if !sources.is_empty() {
-            return Ok(sources.iter().map(|peer| peer.id).collect());
+        if sources.is_empty() {
+            return Err(Obstacle::NoSource);
         }
-
-        let all_are_older = self.peers.iter().all(|peer| peer.state == State::Older)
-            && self.answering_voter_count() == self.voters.len();
-        Err(if all_are_older { Obstacle::Older } else { Obstacle::NoSource })
+        Ok(sources.iter().map(|peer| peer.id).collect())
     }
 
     /// Checks that a majority answers, that no migration runs, and that no peer is in a `claims`
@@ -181,7 +171,7 @@ impl View<'_> {
 
 #[cfg(test)]
 mod tests {
-    use super::State::{Damaged, Fetching, Leaving, Migrating, Older, Serving, Waiting};
+    use super::State::{Damaged, Fetching, Leaving, Migrating, Serving, Waiting};
     use super::*;
 
     type Decisions = (Result<(), Obstacle>, Result<Vec<u64>, Obstacle>);
@@ -194,7 +184,7 @@ mod tests {
             id: MemberId(id),
             state,
             applied: LogIndex(applied),
-            leader: Some(MemberId(3)).filter(|_| state != Older),
+            leader: Some(MemberId(3)),
         };
         let peers: Vec<_> = (2..).zip(peers).map(peer).collect();
         let view = View { own: MemberId(1), voters: &voters, peers: &peers };
@@ -244,12 +234,5 @@ mod tests {
         assert_eq!(decide(3, &[(Waiting, 0), (Serving, 10)]), (Err(closed), Ok(vec![3])));
         assert!(!closed.keeps_claim(MemberId(1)), "a claim would block a replacement for good");
         assert!(turn.keeps_claim(MemberId(1)) && !turn.keeps_claim(MemberId(3)));
-    }
-
-    #[test]
-    fn an_older_release_counts_for_the_majority_and_is_no_source() {
-        assert_eq!(decide(3, &[(Serving, 10), (Older, 10)]), (Ok(()), Ok(vec![2])));
-        assert_eq!(decide(3, &[(Older, 10), (Older, 10)]), neither(Obstacle::Older));
-        assert_eq!(decide(3, &[(Older, 10)]).1, Err(Obstacle::NoSource), "the third may be newer");
     }
 }

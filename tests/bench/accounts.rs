@@ -1,8 +1,8 @@
 //! A store that knows its users, for as long as a row needs it.
 
 use anyhow::{Context, Result};
-use kat::proto::authpb::{Permission, permission::Type};
-use kat::proto::etcdserverpb as pb;
+use kat_proto::authpb::{Permission, permission::Type};
+use kat_proto::etcdserverpb as pb;
 use pb::auth_client::AuthClient;
 use tonic::Request;
 use tonic::transport::Channel;

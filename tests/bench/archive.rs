@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
-use kat::proto::etcdserverpb as pb;
+use kat_proto::etcdserverpb as pb;
 use pb::kv_client::KvClient;
 use rustix::process::Signal;
 use serde_json::Value;

@@ -10,7 +10,7 @@ use anyhow::{Context, Result};
 use bytes::{Buf, Bytes};
 use futures::future::try_join_all;
 use http::uri::PathAndQuery;
-use kat::proto::etcdserverpb as pb;
+use kat_proto::etcdserverpb as pb;
 use pb::kv_client::KvClient;
 use pb::request_op::Request as Op;
 use prost::Message;

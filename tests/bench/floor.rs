@@ -9,7 +9,7 @@ use std::pin::Pin;
 
 use anyhow::Result;
 use futures::{Stream, StreamExt};
-use kat::proto::etcdserverpb as pb;
+use kat_proto::etcdserverpb as pb;
 use pb::kv_server::{Kv, KvServer};
 use pb::lease_server::{Lease, LeaseServer};
 use tokio::net::TcpListener;

@@ -7,7 +7,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use kat::proto::etcdserverpb::kv_client::KvClient;
+use kat_proto::etcdserverpb::kv_client::KvClient;
 
 use crate::clients::{connect, fill, range_of};
 use crate::cluster::while_putting;

@@ -9,7 +9,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, ensure};
-use kat::proto::etcdserverpb as pb;
+use kat_proto::etcdserverpb as pb;
 use pb::cluster_client::ClusterClient;
 
 use crate::clients::{connect, fill_with, key, noise};

@@ -451,7 +451,7 @@ fn watch_events(bench: &Bench, group: &mut Group) -> Result<Sample> {
 
 fn counts(bench: &Bench, group: &mut Group) -> Result<Sample> {
     let count = |keys| {
-        let request = kat::proto::etcdserverpb::RangeRequest { count_only: true, ..range_of(keys) };
+        let request = kat_proto::etcdserverpb::RangeRequest { count_only: true, ..range_of(keys) };
         let readers = Readers { count: 4, span: bench.span(), every: None };
         let endpoints = group.endpoints();
         measured(group, || bench.runtime.block_on(hammer(&endpoints, &request, readers)))
@@ -474,8 +474,7 @@ fn ask(bench: &Bench, group: &Group, keys: usize) -> Result<Sample> {
 pub(crate) fn gets_beside_puts(bench: &Bench, group: &mut Group) -> Result<Sample> {
     one_key(bench, group)?;
     let _writers = keep_putting(group, MANY)?;
-    let request =
-        kat::proto::etcdserverpb::RangeRequest { key: "foo".into(), ..Default::default() };
+    let request = kat_proto::etcdserverpb::RangeRequest { key: "foo".into(), ..Default::default() };
     let readers =
         Readers { count: 32, span: bench.span(), every: Some(Duration::from_millis(100)) };
     let leader = group.endpoints_of(Members::Leader)?;
@@ -551,7 +550,7 @@ pub(crate) fn restart(bench: &Bench, group: &mut Group) -> Result<Duration> {
 
 /// Waits until the first of these members answers a linearizable read.
 pub(crate) fn first_read(bench: &Bench, endpoints: &[String]) -> Result<()> {
-    let first = kat::proto::etcdserverpb::RangeRequest { limit: 1, ..range_of(1) };
+    let first = kat_proto::etcdserverpb::RangeRequest { limit: 1, ..range_of(1) };
     wait("the first read", START_MAX, || {
         let read = clients::read(endpoints, first.clone());
         Ok(bench.runtime.block_on(read).ok())

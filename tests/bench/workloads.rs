@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
-use kat::proto::etcdserverpb as pb;
+use kat_proto::etcdserverpb as pb;
 use prost::Message as _;
 
 use crate::clients::{self, fill_with, key, range_of};

@@ -43,8 +43,17 @@ def test(release: Release, program: Path) -> None:
         writer.verify()
         with writer.step(f"a roll-back to {commit}", 3):
             release.helm("upgrade", *previous)
+            for ordinal in (2, 1, 0):
+                roll_back_pod(release, ordinal)
         check_version(release, run(program, "--version").split()[1])
         writer.verify()
+
+
+def roll_back_pod(release: Release, ordinal: int) -> None:
+    """Follows the changelog: the pod refuses its volume, and gets a new one."""
+    pod = f"{release.SET}-{ordinal}"
+    until(f"{pod} refuses its volume", lambda: "KAT-E0306" in release.kubectl("logs", pod))
+    release.lose_volume(ordinal)
 
 
 def check_version(release: Release, version: str) -> None:

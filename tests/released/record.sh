@@ -1,11 +1,12 @@
 #!/bin/bash
 # Records what a release stores, and what it answers on that data, for tests/wire/released/.
 #
-#     SLOT=N tests/released/record.sh KAT_AGENT PEERS tests/released/COMMIT [migrated]
+#     SLOT=N tests/released/record.sh KAT_AGENT PEERS tests/released/COMMIT [migrated | large]
 #
 # KAT_AGENT is the program of the release, PEERS the directory of `make peers`. The script needs
 # root: it runs in namespaces of its own, so that no path or name of this machine is recorded. With
 # `migrated` it records only the member that was taken over, for a format that no other one has.
+# With `large` it records only a member with 90 MiB of values, for the conversion of large rows.
 # Each release has a SLOT of its own, from 0 to 9. It selects the addresses and ports, so that the
 # tests of all releases can run at the same time.
 #
@@ -81,6 +82,14 @@ member() {
 		--listen-client-urls "http://$host:7379" --advertise-client-urls "http://$host:7379" \
 		--listen-peer-urls "http://$host:7380" --initial-advertise-peer-urls "http://$host:7380"
 }
+
+if [ "${4:-}" = large ]; then
+	endpoint=http://$net.7:7379 program=("$kat" etcd)
+	member data 7 --initial-cluster "data=http://$net.7:7380" && await
+	for n in $(seq 0 719); do yes "$(printf %03d "$n")" | head -c 131072 | ctl put "kept/$n"; done >/dev/null
+	stop TERM && pack large.tar.gz data
+	exit
+fi
 
 # A member that was taken over from etcd 3.5, with etcd's entries in its log.
 endpoint=http://$net.8:7379

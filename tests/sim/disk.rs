@@ -7,7 +7,7 @@
 
 use std::time::Duration;
 
-use kat_core::consensus::{Fetch, Fetched, LogWrite, Persisted, persist};
+use kat_core::consensus::{Fetch, FetchedEntries, LogWrite, PersistedWrites, persist};
 
 use crate::rng::Rng;
 use crate::volume::Volume;
@@ -32,7 +32,7 @@ impl Disk {
     }
 
     /// Ends a sync whose time has come, and begins the next with all that waits.
-    pub fn turn(&mut self, now: Duration, takes: Duration) -> Option<Persisted> {
+    pub fn turn(&mut self, now: Duration, takes: Duration) -> Option<PersistedWrites> {
         let ended = self.syncing.take_if(|(until, _)| *until <= now);
         if self.syncing.is_none() && !self.waiting.is_empty() {
             self.syncing = Some((now + takes, std::mem::take(&mut self.waiting)));
@@ -41,7 +41,7 @@ impl Disk {
     }
 
     /// Reads entries that a follower needs.
-    pub fn read(&self, fetch: Fetch) -> Fetched {
+    pub fn read(&self, fetch: Fetch) -> FetchedEntries {
         fetch.read(&*self.volume.log)
     }
 

@@ -7,9 +7,11 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use kat_core::consensus::{Committed, Fetch, Identity};
+use kat_core::consensus::{CommittedEntry, Fetch, Identity};
 use kat_core::replica::stock::in_memory::{self, EtcdFiles};
-use kat_core::replica::{self, Clock, Input, Outbox, Parts, Received, Replica, Restored, Timings};
+use kat_core::replica::{
+    self, Clock, Input, MemberParts, Outbox, ReceivedSnapshot, Replica, RestoredStore, Timings,
+};
 use kat_core::store::Reader;
 use kat_proto::etcdserverpb;
 use kat_proto::ids::{LogIndex, MemberId, Term};
@@ -36,7 +38,7 @@ pub struct Step {
     /// To the network.
     pub messages: Vec<peer::Message>,
     /// What it learnt to be committed.
-    pub committed: Vec<Committed>,
+    pub committed: Vec<CommittedEntry>,
     /// What its store did.
     pub applied: Vec<LogIndex>,
     /// Members whose snapshot was taken, or was not needed.
@@ -72,14 +74,14 @@ pub struct Member {
 }
 
 /// What raft says of a snapshot, which it gives back if it does not need it.
-type Decision = Receiver<Result<(), Box<Received>>>;
+type Decision = Receiver<Result<(), Box<ReceivedSnapshot>>>;
 
 struct Running {
-    parts: Parts,
+    parts: MemberParts,
     inputs: Vec<Input>,
     fetches: Vec<Fetch>,
-    restored: Option<Restored>,
-    committed: VecDeque<Committed>,
+    restored: Option<RestoredStore>,
+    committed: VecDeque<CommittedEntry>,
     /// Snapshots about which raft has not decided, and who sent them.
     offered: Vec<(MemberId, Decision)>,
     /// Whether it was asked to stop, and has.
@@ -161,7 +163,7 @@ impl Member {
     }
 
     /// Runs the parts that were opened on a volume. After a replacement they have another id.
-    pub fn run(&mut self, mut parts: Parts, volume: Volume) {
+    pub fn run(&mut self, mut parts: MemberParts, volume: Volume) {
         assert!(self.running.is_none(), "{} runs", self.id);
         (self.id, self.disk) = (parts.replica.identity().member, Disk::new(volume));
         if !self.plan.acts_on_stalls {
@@ -373,7 +375,7 @@ impl Member {
         if self.rng.chance(self.plan.apply_pause) {
             return;
         }
-        let Parts { applier, replica, .. } = &mut running.parts;
+        let MemberParts { applier, replica, .. } = &mut running.parts;
         let reader = replica.reader().clone();
         if let Some(restored) = running.restored.take() {
             applier.replace(restored);

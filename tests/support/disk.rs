@@ -228,12 +228,22 @@ pub(crate) fn compile(source: &'static str) -> Folder {
     folder
 }
 
-/// Waits until the raft log of a member has moved from RocksDB to segment files.
-pub(crate) fn await_segments(data_dir: &Path) {
-    let log = data_dir.join("member/log");
-    until("the log is in segments", || {
-        let mut files = fs::read_dir(&log).ok()?.flatten();
-        let has_segment = files.any(|it| it.file_name().to_string_lossy().starts_with("segment-"));
-        (has_segment && !log.join("segment.copying").exists()).then_some(())
-    });
+/// Runs the changelog's commands that let the last release open a stopped member of this one.
+pub(crate) fn prepare_roll_back(data_dir: &Path) {
+    if !looks_occupied(data_dir) || !data_dir.join("member/log").exists() {
+        return;
+    }
+    let lines = include_str!("../../CHANGELOG.md").lines();
+    let steps = Vec::from_iter(lines.filter(|line| line.contains("\"$DIR\"/member/")));
+    assert_eq!(steps.len(), 2, "{steps:?}");
+    let mut shell = Command::new("sh");
+    assert!(
+        shell.args(["-ec", &steps.join("\n")]).env("DIR", data_dir).status().unwrap().success()
+    );
+}
+
+/// Returns whether a data directory has a file `member/wal/*.wal`, for which start scripts look.
+pub(crate) fn looks_occupied(data_dir: &Path) -> bool {
+    let mut files = fs::read_dir(data_dir.join("member/wal")).into_iter().flatten().flatten();
+    files.any(|file| file.path().extension().is_some_and(|extension| extension == "wal"))
 }

@@ -20,6 +20,7 @@ use std::time::Duration;
 use etcd_client::Client;
 
 use crate::support::certificates::Certificates;
+use crate::support::disk::prepare_roll_back;
 use crate::support::metrics::Metrics;
 use crate::support::network::{Host, PROGRAMS};
 use crate::support::process::{Folder, Process, free_ports, peer, release};
@@ -55,12 +56,6 @@ pub(crate) enum Program {
     Kat,
     /// The last release, which `KAT_PREVIOUS` names.
     Previous,
-    /// Release 0.5.0, the last one with storage format 4, which `KAT_0_5` names.
-    Kat05,
-    /// Release 0.4.0, the last one with storage format 3, which `KAT_0_4` names.
-    Kat04,
-    /// Release 0.2.0, which `KAT_0_2` names.
-    Kat02,
 }
 
 impl Program {
@@ -210,9 +205,6 @@ impl Builder {
             Program::Etcd => (peer("etcd"), None),
             Program::Older(version) => (peer(&format!("etcd-{version}")), None),
             Program::Kat => (kat, Some("etcd")),
-            Program::Kat02 => (release("KAT_0_2"), Some("etcd")),
-            Program::Kat04 => (release("KAT_0_4"), Some("etcd")),
-            Program::Kat05 => (release("KAT_0_5"), Some("etcd")),
             Program::Previous => (release("KAT_PREVIOUS"), Some("etcd")),
         };
         let mut command = match (&self.host, self.files_max) {
@@ -390,6 +382,10 @@ impl Server {
 
     /// The same without waiting until the server serves.
     pub(crate) fn spawn_again_as(&mut self, program: Program) {
+        if program == Program::Previous {
+            self.process.kill();
+            prepare_roll_back(&self.path("data"));
+        }
         self.builder.program = program;
         self.spawn_again_with(&[]);
     }

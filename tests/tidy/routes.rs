@@ -1,4 +1,4 @@
-//! Checks that the table in `docs/formats.md` says of every HTTP route who may call it.
+//! Checks that the table in `src/wire/routes.md` says of every HTTP route who may call it.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -47,7 +47,7 @@ fn paths(files: &[File], file: &File, argument: &str) -> Vec<String> {
 #[test]
 fn every_route_has_a_row_and_every_row_a_route() {
     let files = read_house(Path::new(env!("CARGO_MANIFEST_DIR")));
-    let page = files.iter().find(|file| file.path == "docs/formats.md").unwrap();
+    let page = files.iter().find(|file| file.path == "src/wire/routes.md").unwrap();
     let mut rows = Vec::new();
     for row in page.text.split_once("| listener | routes |").unwrap().1.lines().skip(2) {
         let [_, listener, paths, caller, ..] = row.split('|').collect::<Vec<_>>()[..] else {
@@ -67,7 +67,7 @@ fn every_route_has_a_row_and_every_row_a_route() {
                 let is_row = |row: &(&str, &str)| {
                     row.1 == path && listeners.iter().any(|it| row.0.contains(it))
                 };
-                assert!(rows.iter().any(is_row), "{}: add {path} to docs/formats.md", file.path);
+                assert!(rows.iter().any(is_row), "{}: add {path} to src/wire/routes.md", file.path);
                 unused.remove(&*path);
             }
         }

@@ -10,6 +10,7 @@ pub(super) const WRAPPERS: &[(&str, &[&str])] = &[
     (
         "rocksdb",
         &[
+            "src/core/engine/old_log.rs",
             "src/core/engine/rocks.rs",
             "src/core/engine/rocks_frozen.rs",
             "src/core/engine/rocks_options.rs",

@@ -134,11 +134,11 @@ fn etcdctl(member: &Server, line: &str) -> String {
 /// Reads a restored snapshot.
 fn keys_of(path: &Path) -> Keys {
     let (file, mut keys) = (File::open(path).unwrap(), Keys::new());
-    assert!(kat::store::verify_snapshot(&file).unwrap());
-    let mut take = |kv: kat::store::KeyVersion<'_>| {
+    assert!(kat_core::store::verify_snapshot(&file).unwrap());
+    let mut take = |kv: kat_core::store::KeyVersion<'_>| {
         keys.insert(kv.key.into(), (kv.value.into(), kv.lease));
     };
-    kat::store::examine_snapshot(&file, &mut take).unwrap();
+    kat_core::store::examine_snapshot(&file, &mut take).unwrap();
     keys
 }
 

@@ -21,6 +21,7 @@ mod leading;
 mod locking;
 mod operating;
 mod power_cuts;
+mod readmission;
 mod rebuilding;
 mod recovery;
 pub(crate) mod replacing;

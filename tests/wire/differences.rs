@@ -10,17 +10,17 @@ pub(crate) mod rights;
 
 use std::time::Duration;
 
-use kat::proto::authpb::Permission;
-use kat::proto::authpb::permission::Type;
-use kat::proto::etcdserverpb::auth_client::AuthClient;
-use kat::proto::etcdserverpb::cluster_client::ClusterClient;
-use kat::proto::etcdserverpb::kv_client::KvClient;
-use kat::proto::etcdserverpb::maintenance_client::MaintenanceClient;
-use kat::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
-use kat::proto::etcdserverpb::request_op::Request as Op;
-use kat::proto::etcdserverpb::watch_client::WatchClient;
-use kat::proto::etcdserverpb::watch_request::RequestUnion;
-use kat::proto::etcdserverpb::{
+use kat_proto::authpb::Permission;
+use kat_proto::authpb::permission::Type;
+use kat_proto::etcdserverpb::auth_client::AuthClient;
+use kat_proto::etcdserverpb::cluster_client::ClusterClient;
+use kat_proto::etcdserverpb::kv_client::KvClient;
+use kat_proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use kat_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
+use kat_proto::etcdserverpb::request_op::Request as Op;
+use kat_proto::etcdserverpb::watch_client::WatchClient;
+use kat_proto::etcdserverpb::watch_request::RequestUnion;
+use kat_proto::etcdserverpb::{
     AlarmRequest, AuthEnableRequest, AuthRoleAddRequest, AuthRoleGrantPermissionRequest,
     AuthUserAddRequest, AuthUserGrantRoleRequest, AuthenticateRequest, DeleteRangeRequest,
     MemberAddRequest, MemberListRequest, MemberRemoveRequest, MemberUpdateRequest, PutRequest,

@@ -35,6 +35,7 @@ mod state;
 mod status;
 mod sync_order;
 mod traffic;
+mod upgrading;
 mod votes;
 mod wal;
 mod way_back;

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::fs;
+use std::process::Command;
 
 use etcd_client::{Client, CompactionOptions, DeleteOptions};
 use serde_json::Value;
@@ -313,17 +314,17 @@ fn a_conversion_waits_for_space_and_fits_on_a_tight_disk() {
     let folder = Folder::new();
     let Some(disk) = SmallDisk::mount_mib(folder.path("disk"), 512) else { return };
     let data_dir = format!("--data-dir={}", disk.path("data").display());
-    let mut server = Server::builder(Program::Kat04).flags(&[&data_dir]).start();
-    let (endpoint, text) = (server.endpoint(), |number| noise(number, 1024).repeat(128));
-    block_on(async {
-        let mut client = connect(&endpoint).await;
-        for number in 0..720 {
-            client.put(format!("kept/{number}"), text(number), None).await.unwrap();
-        }
-    });
-    server.terminate();
+    // Release 0.4.0 has written these values whole; see `tests/released/record.sh`.
+    let fixture = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/released/3e35c1e/large.tar.gz");
+    let mut tar = Command::new("tar");
+    crate::support::process::run(
+        tar.args(["--no-same-owner", "-xzf", fixture, "-C"]).arg(disk.path("")),
+    );
+    let text = |number: usize| format!("{number:03}\n").repeat(32 << 10);
+
     disk.fill_up_to(100 << 20);
-    server.start_again_as(Program::Kat);
+    let mut server = Server::builder(Program::Kat).flags(&[&data_dir]).start();
+    let endpoint = server.endpoint();
     server.wait_for("store_conversion_waits");
     let waits = || server.metric("kat_disk_conversion_waits") == Some(1);
     until("the metric says so", || waits().then_some(()));

@@ -5,14 +5,12 @@
 //!
 //! - `data.rs` opens the data directories, the snapshot and the `cluster.kat` of each release.
 //! - `interface.rs` checks that no command, flag, field, code, route or metric is gone.
-//! - `items.rs` compiles only while every public item has its path.
 //! - `log_fields.rs` pins the fields of log entries, which all releases must read alike.
 //!
 //! The rolling upgrade from the program of a release is in `cluster/upgrading.rs`.
 
 mod data;
 mod interface;
-mod items;
 mod log_fields;
 
 use std::path::{Path, PathBuf};

@@ -1,4 +1,4 @@
-//! Callers without credentials, on the routes that `docs/formats.md` lists.
+//! Callers without credentials, on the routes that `src/wire/routes.md` lists.
 
 use std::process::Command;
 
@@ -23,7 +23,7 @@ fn the_routes_for_members_refuse_a_caller_that_only_knows_the_ids() {
     );
     std::fs::write(cluster[0].path("headers"), headers).unwrap();
     let body = format!(r#"{{"member":{other},"secret":"guessed"}}"#);
-    let rows = include_str!("../../docs/formats.md").lines();
+    let rows = include_str!("../../src/wire/routes.md").lines();
     let rows = rows.filter(|row| row.starts_with("| peer |") && row.contains("| member |"));
     let paths: Vec<_> = rows.flat_map(|row| row.split('`').skip(1).step_by(2)).collect();
     assert!(paths.contains(&"/kat/migration/finish"));

@@ -9,7 +9,7 @@ use std::process::Output;
 use etcd_client::{Client, ConnectOptions, Permission, WatchOptions};
 use futures::future::try_join_all;
 use hyper_util::rt::TokioIo;
-use kat::proto::etcdserverpb as pb;
+use kat_proto::etcdserverpb as pb;
 use pb::compare::{CompareResult, CompareTarget, TargetUnion};
 use pb::kv_client::KvClient;
 use pb::range_request::{SortOrder, SortTarget};

@@ -17,8 +17,8 @@ use crate::global::{GlobalArgs, OutputFormat, block_on, print};
 use crate::table::format_table;
 use crate::token::parse_ttl;
 use kat_node::{
-    ClusterSetup, Fault, Health, MemberState, NodeFacts, NodeStatus, Role, Status, StoppedStatus,
-    Verdict, direct_fixes,
+    ClusterSetup, Fault, Health, MemberState, NodeFacts, NodeStatus, Role, StoppedStatus, Verdict,
+    direct_fixes,
 };
 use kat_proto::units::{duration, size};
 use kat_server::errors::{Failure, Kind};
@@ -92,9 +92,7 @@ pub(crate) fn run(args: &StatusArgs, global: &GlobalArgs) -> Result<ExitCode, Fa
     let width = if columns == 0 { usize::MAX } else { columns.into() };
     let (text, json, exit) = match found {
         // This is no failure of the command: the local node does not run.
-        Err(status) => {
-            (format_stopped_node(&status), json!(Status::Stopped(status)), EXIT_NODE_STOPPED)
-        }
+        Err(status) => (format_stopped_node(&status), json!(status), EXIT_NODE_STOPPED),
         Ok(mut verdict) => {
             let of_node = |all| env::etcdctl_variables(all, global).ok();
             direct_fixes(&mut verdict, &args.endpoints.non_secret_credential_variables(), &of_node);

@@ -18,15 +18,12 @@ use kat_proto::ids::LogIndex;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct History {
     /// The revision of the restored snapshot; 0 for a cluster that began without data.
-    #[doc(hidden)]
     pub revision: u64,
     /// A checksum of the keys, leases, users and members in the snapshot that the cluster was
     /// restored from.
-    #[doc(hidden)]
     pub checksum: u64,
     /// A checksum of the first committed command, or 0 while that is unknown. It differs between
     /// bootstraps, because a command contains its proposer's boot number, which starts at random.
-    #[doc(hidden)]
     pub run: u64,
 }
 
@@ -35,7 +32,6 @@ impl History {
     pub(crate) const EMPTY: History = History { revision: 0, checksum: 0, run: 0 };
 
     /// Whether two members are known to come from different bootstraps or restores of a cluster.
-    #[doc(hidden)]
     pub fn conflicts_with(self, other: History) -> bool {
         (self.revision, self.checksum) != (other.revision, other.checksum)
             || self.run != 0 && other.run != 0 && self.run != other.run

@@ -107,10 +107,3 @@ pub use self::rows::{
 pub(crate) use self::stalls::StallLevel;
 pub use self::turn::{ReadReady, Role, Turn};
 pub use self::write::{LogWrite, PersistedWrites, persist};
-
-// The names that release 0.5.0 has for these types.
-#[doc(hidden)]
-pub use self::{
-    CommittedEntry as Committed, FetchedEntries as Fetched, PersistedWrites as Persisted,
-    RaftLogError as Damaged,
-};

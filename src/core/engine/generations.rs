@@ -107,7 +107,6 @@ impl RocksGenerations {
 
     /// Checks the open stores for deleted or truncated files. If a file is lost, saves a rescue
     /// copy of the rows for the next startup, and panics.
-    #[doc(hidden)]
     pub fn guard(&self) {
         // Opening or removing a large store takes seconds, and the caller has other duties.
         let Some(opened) = self.opened.try_lock() else { return };
@@ -118,7 +117,6 @@ impl RocksGenerations {
 
     /// Opens a generation like [`Generations::open`], in a temporary copy of a damaged member's
     /// directory. First rewrites RocksDB's `CURRENT` file, if there is only one MANIFEST.
-    #[doc(hidden)]
     pub fn open_copy(&self, generation: u64) -> Result<Arc<dyn Engine>, Damage> {
         // An error is ignored: `open` reports any damage that remains.
         restore_current_file(&self.directory(generation)).ok();
@@ -134,7 +132,6 @@ impl RocksGenerations {
     }
 
     /// Returns the numbers of the store generations that have a directory, in ascending order.
-    #[doc(hidden)]
     pub fn found(&self) -> Vec<u64> {
         let Ok(entries) = fs::read_dir(&self.parent) else { return Vec::new() };
         let number = |entry: fs::DirEntry| {

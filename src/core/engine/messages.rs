@@ -64,7 +64,7 @@ fn is_file_system_unfit(message: &str) -> bool {
 }
 
 /// Returns whether a message is that of a [`Damage::Locked`]. `UnusableMember` carries only the
-/// message, and can gain no variant, because releases have exported it.
+/// message.
 pub(super) fn is_locked_damage(message: &str) -> bool {
     message.ends_with(&Damage::Locked(String::new()).to_string())
 }

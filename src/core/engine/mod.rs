@@ -73,7 +73,6 @@ pub use self::scrub::{ScrubError, Throttle};
 pub use self::space::{Space, free_bytes};
 
 /// The result of [`Engine::span_room`]: whether the disk has space to rewrite a key range.
-#[doc(hidden)]
 pub enum SpanRoom {
     /// The disk has space to replace this many bytes of rows.
     Bytes(u64),
@@ -136,7 +135,6 @@ pub trait Engine: Send + Sync {
 
     /// Passes the values of several keys to `visit`, in the order of the keys. Unlike `get_many`,
     /// it need not copy them. `visit` may read from the engine.
-    #[doc(hidden)]
     fn visit_many(&self, family: Family, keys: &[&[u8]], visit: &mut VisitValue<'_>) {
         for value in self.get_many(family, keys) {
             visit(value.as_deref());
@@ -144,13 +142,11 @@ pub trait Engine: Send + Sync {
     }
 
     /// Returns whether recent point reads have missed the page cache (`prefetch.rs`).
-    #[doc(hidden)]
     fn is_cold(&self) -> bool {
         false
     }
 
     /// Reads keys into the cache in parallel. Errors are ignored: the next normal read hits them.
-    #[doc(hidden)]
     fn prefetch(&self, _family: Family, _keys: &[&[u8]]) {}
 
     /// Visits rows in ascending order from `from` up to, not including, `to`.
@@ -162,7 +158,6 @@ pub trait Engine: Send + Sync {
     }
 
     /// Scans like [`Engine::scan`], without verifying checksums. The rows may be corrupt.
-    #[doc(hidden)]
     fn scan_unverified(&self, family: Family, from: &[u8], to: &[u8], visit: &mut Visit<'_>) {
         self.scan(family, from, Some(to), visit);
     }
@@ -182,13 +177,11 @@ pub trait Engine: Send + Sync {
 
     /// Returns how many bytes of rows can be replaced now, such that [`Engine::compact_span`] would
     /// free the space of the old rows.
-    #[doc(hidden)]
     fn span_room(&self, _family: Family) -> SpanRoom {
         SpanRoom::Bytes(u64::MAX)
     }
 
     /// Frees the space of the replaced rows in an inclusive key range.
-    #[doc(hidden)]
     fn compact_span(&self, _family: Family, _first: &[u8], _last: &[u8]) {}
 
     /// Merges some of the small files that flushes have left (`merge.rs`), which takes a moment.
@@ -205,13 +198,11 @@ pub trait Engine: Send + Sync {
 
     /// Returns whether the disk is nearly full and has deleted rows that [`Engine::reclaim`] has
     /// not yet tried to free. Reclaiming is impossible while a `Frozen` view is open.
-    #[doc(hidden)]
     fn awaits_reclaim(&self, _live_bytes: u64) -> bool {
         false
     }
 
     /// Returns the number of open `Frozen` views of the engine.
-    #[doc(hidden)]
     fn frozen_count(&self) -> u64 {
         0
     }
@@ -227,7 +218,6 @@ pub trait Engine: Send + Sync {
     fn freeze(&self) -> Box<dyn Frozen + '_>;
 
     /// Returns a view like `freeze` that keeps the engine open, or `None` if that is unsupported.
-    #[doc(hidden)]
     fn freeze_owned(self: Arc<Self>) -> Option<Box<dyn Frozen + Send + Sync>> {
         None
     }
@@ -244,25 +234,21 @@ pub trait Engine: Send + Sync {
     }
 
     /// Panics as for a damaged file. Called when the caller finds rows that are invalid.
-    #[doc(hidden)]
     fn fail(&self, why: &str) -> ! {
         panic!("{why}")
     }
 
     /// Returns whether the previous process that had this engine open read damaged data.
-    #[doc(hidden)]
     fn has_read_damage(&self) -> bool {
         false
     }
 
     /// Returns whether a scrub has found a damaged SST file. No SST file is rewritten after that.
-    #[doc(hidden)]
     fn has_damaged_table(&self) -> bool {
         false
     }
 
     /// Returns the first panic that a disk failure has caused in this engine, with its cause.
-    #[doc(hidden)]
     fn panic(&self) -> Option<Panic> {
         None
     }
@@ -272,13 +258,11 @@ pub trait Engine: Send + Sync {
     /// # Errors
     /// Fails with [`ScrubError`] if a file is damaged or could not be read. Damage causes no panic
     /// here.
-    #[doc(hidden)]
     fn scrub(&self, _throttle: &mut Throttle<'_>) -> Result<(), ScrubError> {
         Ok(())
     }
 
     /// Returns whether a torn write, as left by a power cut, was removed at startup.
-    #[doc(hidden)]
     fn was_torn(&self) -> bool {
         false
     }
@@ -311,18 +295,12 @@ pub trait Frozen {
     fn scan(&self, family: Family, from: &[u8], to: Option<&[u8]>, visit: &mut Visit<'_>);
 
     /// Scans like [`Frozen::scan`], with readahead for a caller that will visit megabytes.
-    #[doc(hidden)]
     fn scan_long(&self, family: Family, from: &[u8], to: Option<&[u8]>, visit: &mut Visit<'_>) {
         self.scan(family, from, to, visit);
     }
 
     /// Panics as for a damaged file. Called when the caller finds rows that are invalid.
-    #[doc(hidden)]
     fn fail(&self, why: &str) -> ! {
         panic!("{why}")
     }
 }
-
-// The names that release 0.5.0 has for these types.
-#[doc(hidden)]
-pub use self::ScrubError as Flaw;

@@ -192,12 +192,6 @@ fn find_enclosing_pin(path: &Path) -> Option<Pin> {
     above.max_by_key(|pin| pin.path.components().count())
 }
 
-// The names that release 0.5.0 has for these types.
-#[doc(hidden)]
-pub use self::{
-    DirectoryBookmark as Bookmark, DirectoryChanged as Changed, PinnedPath as Resolved,
-};
-
 #[cfg(test)]
 mod tests {
     use super::*;

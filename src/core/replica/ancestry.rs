@@ -82,7 +82,6 @@ impl Witness {
 impl Replica {
     /// Returns checksums of what the store still has of the writes up to `revision`; `None` if the
     /// store cannot be read. This blocks.
-    #[doc(hidden)]
     pub fn witness(&self, revision: i64) -> Option<Witness> {
         self.read_whole(|reader| Witness::from_store(reader, revision.max(1))).ok().flatten()
     }
@@ -90,7 +89,6 @@ impl Replica {
     /// Returns whether the stores of members that are ahead continue the history of this store,
     /// which ends at `revision`. `newer` has their checksums. A mismatch is recorded as a forked
     /// history. This blocks.
-    #[doc(hidden)]
     pub fn is_continued_by(&self, newer: &[Witness], revision: i64) -> bool {
         let Some(own) = self.witness(revision) else { return false };
         if newer.iter().any(|it| own.is_contradicted_by(it)) {

@@ -12,13 +12,11 @@ pub trait Clock: Send + Sync {
     fn now(&self) -> Duration;
 
     /// Returns the wall-clock time since the Unix epoch, which may jump.
-    #[doc(hidden)]
     fn time(&self) -> Duration {
         SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()
     }
 
     /// Returns a future that completes after `time`.
-    #[doc(hidden)]
     fn sleep(&self, time: Duration) -> BoxFuture<'static, ()> {
         // A timeout must also fire when the work has used up its task's tokio coop budget.
         Box::pin(tokio::task::unconstrained(tokio::time::sleep(time)))
@@ -27,7 +25,6 @@ pub trait Clock: Send + Sync {
 
 impl dyn Clock + '_ {
     /// Awaits `work` for at most `limit`; `None` on a timeout. Ready work costs no timer.
-    #[doc(hidden)]
     pub async fn timeout<T>(&self, limit: Duration, work: impl Future<Output = T>) -> Option<T> {
         tokio::select! {
             biased;

@@ -111,7 +111,6 @@ impl Replica {
     ///
     /// # Errors
     /// Fails if the proposal is refused or times out; the entry may still be committed.
-    #[doc(hidden)]
     pub async fn announce_release(&self, release: Option<Release>) -> Outcome {
         let shared = self.shared_state();
         let (answer, outcome) = oneshot::channel();
@@ -136,7 +135,6 @@ impl Replica {
     ///
     /// # Errors
     /// Fails if the member has stopped.
-    #[doc(hidden)]
     pub fn close_way_back(&self) -> Result<(), Unavailable> {
         let log = self.shared_state().migration.log.upgrade().ok_or(Unavailable::Stopped)?;
         self.shared_state()
@@ -145,7 +143,6 @@ impl Replica {
     }
 
     /// Whether this member has begun to finish its migration, which forbids a rollback to etcd.
-    #[doc(hidden)]
     pub fn is_way_back_closed(&self) -> bool {
         let log = self.shared_state().migration.log.upgrade();
         log.is_some_and(|log| transfer::is_etcd_rollback_forbidden(&*log))
@@ -158,7 +155,6 @@ impl Replica {
     /// # Errors
     /// Fails with `LeaderChanged` if this member is not the leader, or the membership is no longer
     /// `members`.
-    #[doc(hidden)]
     pub async fn finish_migration(&self, members: Membership, version: String) -> Outcome {
         let outcome = self.submit_migration_finish(members, version)?;
         outcome.await.unwrap_or_else(|_| Err(Unavailable::Stopped.into()))

@@ -24,7 +24,6 @@ macro_rules! counters {
             }
 
             /// Returns the metric families that have at least one series.
-            #[doc(hidden)]
             pub fn gather(&self) -> Vec<MetricFamily> {
                 let families = [$(self.$field.collect()),*].into_iter().flatten();
                 families.filter(|family| !family.get_metric().is_empty()).collect()

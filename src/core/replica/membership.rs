@@ -25,7 +25,6 @@ impl Replica {
     ///
     /// # Errors
     /// Fails like [`Replica::change_members_if`].
-    #[doc(hidden)]
     pub async fn change_members_from(
         &self,
         caller: &Caller,
@@ -46,7 +45,6 @@ impl Replica {
     /// Fails with `LeaderChanged` if `check` refuses and nothing was changed, and with `TimedOut`
     /// if it refuses after an attempt that may still succeed. Otherwise fails like
     /// [`Replica::change_members`].
-    #[doc(hidden)]
     pub async fn change_members_if(
         &self,
         caller: &Caller,

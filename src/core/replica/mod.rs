@@ -128,12 +128,3 @@ pub use crate::consensus::{
     FAMILIES as LOG_FAMILIES, Identity, Retention, last_entry as last_log_entry,
 };
 pub use crate::consensus::{History, held_by_sender, set_first_boot};
-
-// The names that release 0.5.0 has for these types.
-#[doc(hidden)]
-pub use self::{
-    BootstrapError as FoundError, MemberParts as Parts, OutgoingResponse as Outgoing,
-    ReceivedSnapshot as Received, RemainingTtl as Remaining, RestoredStore as Restored,
-    RunningMember as Running, ScrubResult as Scrubbed, StoppedMemberData as Stopped,
-    UnusableMember as Unusable, WatchOwner as Holder, WatchedPart as Part,
-};

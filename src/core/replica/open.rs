@@ -79,7 +79,6 @@ pub enum BootstrapError {
 
 impl UnusableMember {
     /// Returns the operator's report for a member in the directory `place` that cannot be opened.
-    #[doc(hidden)]
     pub fn report(&self, place: &Path) -> Report {
         match self {
             UnusableMember::Damaged(why) => {

@@ -61,14 +61,12 @@ pub struct LogHold {
 
 impl Replica {
     /// Whether a torn write was removed from the end of the raft log at startup.
-    #[doc(hidden)]
     pub fn was_log_torn(&self) -> bool {
         self.shared_state().scrubs.log.upgrade().is_some_and(|log| log.was_torn())
     }
 
     /// Prevents the truncation of the raft log until the returned guard is dropped. A member that
     /// fetches this member's store for a repair needs the later entries.
-    #[doc(hidden)]
     pub fn hold_log(&self) -> LogHold {
         LogHold { _count: Arc::clone(&self.shared_state().progress.log_holds) }
     }
@@ -165,10 +163,6 @@ pub fn commit(engines: &Engines, fetched: &FetchedStore) -> Result<(), UnusableM
 fn damaged_member_error(why: impl Display) -> UnusableMember {
     UnusableMember::Damaged(why.to_string())
 }
-
-// The names that release 0.5.0 has for these types.
-#[doc(hidden)]
-pub use self::{FetchedStore as Fetched, IntactLog as Intact};
 
 #[cfg(test)]
 mod tests {

@@ -57,21 +57,18 @@ impl Replica {
     }
 
     /// Returns the fingerprint of how the cluster began, if this member knows it.
-    #[doc(hidden)]
     pub fn history(&self) -> Option<History> {
         self.shared.history.get()
     }
 
     /// Stores the leader's fingerprint of how the cluster began, if this member's own is unknown or
     /// incomplete. This blocks.
-    #[doc(hidden)]
     pub fn adopt_history(&self, history: History) {
         self.shared.history.adopt_if_compatible(history);
     }
 
     /// Adds the checksum of the cluster's first applied command to the fingerprint of how the
     /// cluster began. This blocks.
-    #[doc(hidden)]
     pub fn complete_history(&self) {
         self.shared.history.add_first_command_checksum(self.shared.progress.applied_index());
     }
@@ -87,7 +84,6 @@ impl Replica {
     }
 
     /// Returns the journal of recent writes that are not uploaded to the backup archive yet.
-    #[doc(hidden)]
     pub fn journal(&self) -> &Journal {
         &self.shared.journal
     }
@@ -118,26 +114,22 @@ impl Replica {
     }
 
     /// Waits until a disk failure or a panic has stopped the member, and returns the reason.
-    #[doc(hidden)]
     pub async fn crashed(&self) -> Panic {
         self.shared.crash.await_crash().await.clone()
     }
 
     /// Returns the disk failure or panic that has stopped the member, if any, without waiting.
-    #[doc(hidden)]
     pub fn crash_reason(&self) -> Option<Panic> {
         self.shared.crash.reason().cloned()
     }
 
     /// Runs `work`, which uses the member's engines, and turns a panic in it into a crash of the
     /// member. Returns `None` if the member has crashed, now or earlier.
-    #[doc(hidden)]
     pub fn contain<T>(&self, work: impl FnOnce() -> T) -> Option<T> {
         self.shared.run_unless_crashed(work)
     }
 
     /// Whether this is the last handle, so that dropping it closes the store.
-    #[doc(hidden)]
     pub fn is_last_handle(&self) -> bool {
         Arc::strong_count(&self.shared) == 1
     }
@@ -171,7 +163,6 @@ impl Replica {
 
     /// Returns whether a linearizable read would succeed now. It is not counted in etcd's metrics,
     /// which describe the reads of clients.
-    #[doc(hidden)]
     pub async fn probe_read(&self) -> bool {
         let shared = &self.shared;
         if shared.only_member.allows_local_read(shared.progress.applied_index()) {
@@ -185,7 +176,6 @@ impl Replica {
 
     /// Waits like [`Replica::linearize`], but shares one wait among all reads that have arrived on
     /// this thread. It spawns a task, so the caller's runtime must be running.
-    #[doc(hidden)]
     pub async fn linearize_in_group(&self) -> Result<(), Unavailable> {
         let shared = &self.shared;
         if shared.only_member.allows_local_read(shared.progress.applied_index()) {
@@ -275,20 +265,17 @@ impl Replica {
     }
 
     /// Records that this member hears its leader, but gets no entries after the index `commit`.
-    #[doc(hidden)]
     pub fn set_stranded_at(&self, commit: Option<LogIndex>) {
         *self.shared.stranded_at.lock() = commit;
     }
 
     /// Whether this member cannot catch up with its leader. The next committed entry ends that.
-    #[doc(hidden)]
     pub fn is_stranded(&self) -> bool {
         let commit = self.status().commit;
         *self.shared.stranded_at.lock() == Some(commit)
     }
 
     /// Waits until the compact revision exceeds `revision`, and returns it.
-    #[doc(hidden)]
     pub async fn await_compaction_after(&self, revision: i64) -> i64 {
         self.shared.progress.wait_until(|| revision < self.reader().compact_revision()).await;
         self.reader().compact_revision()
@@ -313,11 +300,6 @@ impl Replica {
     /// Returns the total number of events sent to watchers.
     pub fn events_sent(&self) -> u64 {
         self.shared.watchers.told()
-    }
-
-    /// An alias of [`Replica::events_sent`], kept for users of release fe73450.
-    pub fn events_told(&self) -> u64 {
-        self.events_sent()
     }
 
     /// Renews a lease. Returns its TTL in seconds, or 0 if it does not exist or has expired.
@@ -355,7 +337,6 @@ impl Replica {
     ///
     /// # Errors
     /// Fails if this member is not the leader.
-    #[doc(hidden)]
     pub async fn may_renew(&self, user: &str, id: LeaseId) -> Result<bool, Failure> {
         let shared = &self.shared;
         let reader = self.reader();

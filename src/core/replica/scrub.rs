@@ -40,7 +40,6 @@ pub struct ScrubResult {
 impl Replica {
     /// Proposes a scrub mark, the log entry at which all members hash their stores, and waits until
     /// it is applied. The cluster must have finished any migration from etcd.
-    #[doc(hidden)]
     pub async fn propose_mark(&self) -> Result<(), Failure> {
         match self.propose(&Caller::default(), scrub_mark_request()).await {
             // A rejected command marks its entry too.
@@ -52,13 +51,11 @@ impl Replica {
     /// Makes the member keep a view of its store at each new scrub mark, the entry at which all
     /// members hash. The caller must keep taking those views, because a kept view blocks the
     /// deletion of compacted rows.
-    #[doc(hidden)]
     pub fn expect_marks(&self) {
         self.shared_state().scrubs.has_taker.store(true, Ordering::SeqCst);
     }
 
     /// Waits for the next scrub mark, and takes its view of the store for hashing. Cancel-safe.
-    #[doc(hidden)]
     pub async fn next_mark(&self) -> ScrubMark {
         let scrubs = &self.shared_state().scrubs;
         loop {
@@ -71,14 +68,12 @@ impl Replica {
 
     /// Returns the log index of the newest scrub mark (an entry at which all members hash their
     /// stores) for which this member has kept a view.
-    #[doc(hidden)]
     pub fn last_mark(&self) -> LogIndex {
         LogIndex(self.shared_state().scrubs.last_mark.load(Ordering::SeqCst))
     }
 
     /// Estimates the bytes that [`Replica::scrub`] reads. `has_mark` says that it also hashes the
     /// keys.
-    #[doc(hidden)]
     pub fn scrub_bytes(&self, has_mark: bool) -> u64 {
         let log = self.shared_state().scrubs.log.upgrade().map_or(0, |log| log.disk_bytes());
         let all = self.reader().sizes().in_use.unsigned_abs();
@@ -89,7 +84,6 @@ impl Replica {
 
     /// Verifies the member's files, and hashes its keys in the store view `mark`, if one is given.
     /// This blocks. Returns `None` if the member has crashed.
-    #[doc(hidden)]
     pub fn scrub(
         &self,
         mark: Option<ScrubMark>,

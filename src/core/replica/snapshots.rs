@@ -47,14 +47,12 @@ impl Replica {
     }
 
     /// Creates a temporary file for the bbolt database of a snapshot in etcd's format.
-    #[doc(hidden)]
     pub fn scratch_file(&self) -> io::Result<File> {
         self.shared_state().generations.scratch_file()
     }
 
     /// Imports a snapshot in etcd's bbolt format, otherwise like [`Replica::import`]. A leader
     /// sends that format only until the migration from etcd is finished.
-    #[doc(hidden)]
     pub fn import_etcd(
         &self,
         mut message: peer::Message,
@@ -70,7 +68,6 @@ impl Replica {
     /// Checks a snapshot in etcd's format for keys of the v2 API. A new member refuses such keys,
     /// as does kat's first start on etcd's data directory. An existing member ignores them, as it
     /// ignores v2 writes in the log.
-    #[doc(hidden)]
     pub fn check_v2_keys(&self, message: &peer::Message) -> Result<(), &'static str> {
         let v2_store = message.snapshot.as_ref().map(|snapshot| Roster::from_json(&snapshot.data));
         if !matches!(v2_store, Some(Err(UnreadableEtcdData::V2Data))) {

@@ -22,20 +22,17 @@ const SCRUB_VERDICT_TIMEOUT: Duration = Duration::from_secs(10);
 impl Replica {
     /// Returns the store's generation (the number of its directory), which changes when a snapshot
     /// replaces the store.
-    #[doc(hidden)]
     pub fn store_generation(&self) -> u64 {
         self.shared_state().generation.load(Ordering::SeqCst)
     }
 
     /// Records a description of known damage to the store or the raft log, or clears it with
     /// `None`. `generation` is the number of the store directory that was checked.
-    #[doc(hidden)]
     pub fn set_known_damage(&self, generation: u64, damage: Option<String>) {
         *self.shared_state().scrubs.damage.lock() = damage.map(|text| (generation, text));
     }
 
     /// Describes the known damage to the store or the log. A snapshot clears it by replacing both.
-    #[doc(hidden)]
     pub fn known_damage(&self) -> Option<String> {
         let (generation, text) = self.shared_state().scrubs.damage.lock().clone()?;
         (generation == self.store_generation()).then_some(text)
@@ -43,27 +40,23 @@ impl Replica {
 
     /// Records or clears the reason to suspect that the store's contents differ from other
     /// members'. `generation` is the number of the store directory that was checked.
-    #[doc(hidden)]
     pub fn set_doubt(&self, generation: u64, doubt: Option<Doubt>) {
         *self.shared_state().scrubs.doubt.lock() =
             doubt.map(|doubt| (generation, doubt, self.shared_state().now()));
     }
 
     /// Returns the reason to suspect that the current store differs from other members', if any.
-    #[doc(hidden)]
     pub fn doubt(&self) -> Option<Doubt> {
         let (generation, doubt, _) = (*self.shared_state().scrubs.doubt.lock())?;
         (generation == self.store_generation()).then_some(doubt)
     }
 
     /// Whether the leader lacks entries that this member has committed.
-    #[doc(hidden)]
     pub fn is_forked(&self) -> bool {
         self.shared_state().scrubs.is_forked.load(Ordering::SeqCst)
     }
 
     /// Whether the store is known to be damaged, or to differ from another member's store.
-    #[doc(hidden)]
     pub fn has_finding(&self) -> bool {
         let differs = self.doubt().is_some_and(|doubt| doubt != Doubt::Compared);
         differs || self.is_forked() || self.known_damage().is_some()
@@ -71,14 +64,12 @@ impl Replica {
 
     /// Whether the store is damaged, differs from another member's, or is still being compared with
     /// the others. Such a store is never the source of a repair.
-    #[doc(hidden)]
     pub fn is_suspect(&self) -> bool {
         self.has_finding() || self.doubt().is_some()
     }
 
     /// Whether this member may send a copy of its store to another member. A suspect store must not
     /// spread: two equal wrong stores would outvote the correct one.
-    #[doc(hidden)]
     pub fn may_send_store(&self) -> bool {
         let shared = self.shared_state();
         let doubt = *shared.scrubs.doubt.lock();
@@ -89,7 +80,6 @@ impl Replica {
 
     /// Runs a background read of the whole store. Damage is recorded and returned as an error, and
     /// does not crash the member, which could cost the quorum.
-    #[doc(hidden)]
     pub fn read_whole<T>(&self, read: impl FnOnce(&Reader) -> T) -> io::Result<T> {
         let generation = self.store_generation();
         tolerate(|| read(self.reader())).map_err(|Panic { cause, text }| {
@@ -104,13 +94,11 @@ impl Replica {
 
     /// Waits until [`Replica::read_whole`] finds damage, or the member detects that its leader
     /// lacks committed entries.
-    #[doc(hidden)]
     pub async fn next_finding(&self) {
         self.shared_state().scrubs.found.notified().await;
     }
 
     /// Saves a copy of the store in `member/<name>`, replacing any earlier copy. This blocks.
-    #[doc(hidden)]
     pub fn keep_store(&self, name: &str) {
         match self.shared_state().generations.keep_copy(self.store_generation(), name) {
             Ok(()) => tracing::info!(event = "store_kept", "kept the store in member/{name}"),

@@ -148,7 +148,6 @@ fn log_stall_transition(before: Option<Stall>, now: Option<Stall>) {
 
 impl Replica {
     /// Returns the part of the member that has made no progress for several seconds, if any.
-    #[doc(hidden)]
     pub fn stall(&self) -> Option<Stall> {
         let shared = self.shared_state();
         let stall = shared.progress.vitals.current_stall(shared.now(), &shared.timings)?;
@@ -157,7 +156,6 @@ impl Replica {
 
     /// Returns a task that periodically proves that the runtime which polls it is running. The
     /// watchdog checks `part` until the task is dropped.
-    #[doc(hidden)]
     pub fn pulse(&self, part: WatchedPart) -> impl Future<Output = ()> + Send + use<> {
         let shared = self.shared_state();
         let pulse = shared.progress.vitals.watch_for_stall(part);

@@ -70,7 +70,6 @@ impl RaftLogWriter {
 
 impl Replica {
     /// Makes this member acknowledge writes without a sync, whenever it is the only member.
-    #[doc(hidden)]
     pub fn allow_unsynced_writes(&self) {
         self.shared_state().may_skip_syncs.store(true, Ordering::Relaxed);
     }

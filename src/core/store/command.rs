@@ -45,7 +45,6 @@ impl Caller {
     /// Returns the caller that an agent uses after it has forced a single-member cluster. This
     /// caller may compact at a future revision, which raises the store's revision. It is the only
     /// agent caller with a user name.
-    #[doc(hidden)]
     pub fn recovery() -> Caller {
         Caller { user: "recover".to_owned(), ..Caller::agent() }
     }

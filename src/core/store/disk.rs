@@ -21,13 +21,11 @@ impl StoreState {
 impl Reader {
     /// Estimates the disk space of the rows in use, after compression. Quotas count the
     /// uncompressed size instead.
-    #[doc(hidden)]
     pub fn stored_bytes(&self) -> u64 {
         self.shared_store().state.read().compressed_bytes_in_use()
     }
 
     /// Estimates the size of the snapshot stream that [`Reader::write_stream`] writes, in bytes.
-    #[doc(hidden)]
     pub fn stream_bytes(&self) -> u64 {
         if COMPRESSED_STREAM_FORMAT <= self.format() {
             self.stored_bytes()
@@ -38,7 +36,6 @@ impl Reader {
 
     /// Returns the uncompressed size of a store that would fill `disk_bytes`, at this store's
     /// compression ratio.
-    #[doc(hidden)]
     pub fn fitting_into(&self, disk_bytes: u64) -> u64 {
         let shared = self.shared_store();
         let state = shared.state.read();
@@ -47,13 +44,11 @@ impl Reader {
     }
 
     /// Returns whether recent reads have had to wait for the disk.
-    #[doc(hidden)]
     pub fn is_cold(&self) -> bool {
         self.shared_store().engine.is_cold()
     }
 
     /// Returns whether a single-key read is likely to wait for the disk.
-    #[doc(hidden)]
     pub fn is_cold_get(&self, get: &RangeRequest) -> bool {
         let shared = self.shared_store();
         let at = if get.revision > 0 { get.revision } else { i64::MAX };
@@ -102,13 +97,11 @@ impl Reader {
     }
 
     /// Returns whether a snapshot or another long read prevents deleted rows from being freed.
-    #[doc(hidden)]
     pub fn is_frozen(&self) -> bool {
         0 < self.shared_store().engine.frozen_count()
     }
 
     /// Returns whether the engine has found a damaged SST file, which prevents a defragmentation.
-    #[doc(hidden)]
     pub fn has_damaged_table(&self) -> bool {
         self.shared_store().engine.has_damaged_table()
     }

@@ -106,7 +106,6 @@ pub use self::read::range_stream::RangeStream;
 pub use self::snapshot::cut::{SnapshotPostponed, UnversionedState, WriteSnapshot};
 pub use self::snapshot::examine::{KeyVersion, SnapshotContents, VisitKey, examine_snapshot};
 pub use self::snapshot::import::{ImportAs, ImportSummary};
-#[doc(hidden)]
 pub use self::snapshot::sha256::Sha256;
 pub use self::snapshot::verify::verify_snapshot;
 pub use self::usage::group::{group_of, key_text, parse_key_text};
@@ -132,17 +131,7 @@ pub use outcome::{
 };
 pub use reader::Reader;
 pub use rejection::{AuthRejection, Rejection};
-#[doc(hidden)]
 pub use salvage::Losses;
 pub use schema::{ENGINE, FORMAT};
 pub use schema::{GRANTS_FORMAT, MIGRATED_FORMAT};
 pub use view::Pace;
-
-// The names that release 0.5.0 has for these types.
-#[doc(hidden)]
-pub use self::{
-    AppliedEntry as Applied, AuthRejection as Denied, CommandOutcome as Answer,
-    CostliestOp as Heaviest, FinishedPurge as Purged, ImportSummary as Imported, KvHash as Hashed,
-    RangeSize as Sums, ReducedAccess as Reduced, ScrubMark as Mark, SnapshotContents as Examined,
-    SnapshotPostponed as Postponed, StoreDamage as Damaged, UnversionedState as Cut,
-};

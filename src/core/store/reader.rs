@@ -164,7 +164,6 @@ impl Reader {
 
     /// Returns whether a range's response can be read from the store while it is sent. Unlike
     /// `is_list`, this also allows `keys_only`.
-    #[doc(hidden)]
     pub fn has_listing(&self, request: &pb::RangeRequest) -> bool {
         range::is_key_ordered(request) && !request.count_only
     }
@@ -174,7 +173,6 @@ impl Reader {
     ///
     /// # Errors
     /// Fails if the requested revision is compacted, or in the future.
-    #[doc(hidden)]
     pub fn listing(&self, request: &pb::RangeRequest) -> Result<RangeRows, Rejection> {
         let view = self.pin_revision(request.revision)?;
         Ok(Cost::run_uncounted(|| RangeRows::new(&view, request)))
@@ -240,7 +238,6 @@ impl Reader {
     ///
     /// # Errors
     /// Fails if a write to the sink fails.
-    #[doc(hidden)]
     pub fn snapshot_with_revision<W: Write>(
         &self,
         begin: impl FnOnce(u64, i64) -> W,
@@ -278,7 +275,6 @@ impl Reader {
     }
 
     /// Whether a lease exists.
-    #[doc(hidden)]
     pub fn has_lease(&self, id: LeaseId) -> bool {
         self.shared_store().state.read().leases.exists(id)
     }
@@ -344,7 +340,6 @@ impl Reader {
     }
 
     /// The ids of the members that were removed.
-    #[doc(hidden)]
     pub fn removed_members(&self) -> Vec<MemberId> {
         self.shared_store().state.read().members.removed_ids().collect()
     }
@@ -425,7 +420,6 @@ impl Reader {
 
     /// Returns whether applying a write could succeed although [`Reader::admits`] refuses it. That
     /// is the case if authentication is on, and a role has a permission with an empty key.
-    #[doc(hidden)]
     pub fn needs_exact_admission(&self) -> bool {
         self.is_auth_on() && self.shared_store().state.read().accounts.has_empty_key_permission()
     }

@@ -148,13 +148,11 @@ impl Tls {
     }
 
     /// Whether every client must present a certificate.
-    #[doc(hidden)]
     pub fn needs_certificate(&self) -> bool {
         self.0.trust.is_some()
     }
 
     /// Returns the reason why the files let no handshake succeed now, if they do. This blocks.
-    #[doc(hidden)]
     pub fn obstacle(&self) -> Option<BadTls> {
         if let Err(why) = self.0.pair.load() {
             return Some(why);
@@ -166,13 +164,11 @@ impl Tls {
     }
 
     /// Reads the certificate that the listeners present now.
-    #[doc(hidden)]
     pub fn certificate(&self) -> Option<CertificateFacts> {
         CertificateFacts::of_pem(&TlsFile::from_path(&self.0.options.cert_file).read().ok()?).ok()
     }
 
     /// Reads the certificate for outgoing connections, if these have their own.
-    #[doc(hidden)]
     pub fn outgoing_certificate(&self) -> Option<CertificateFacts> {
         let file = TlsFile::from_path(&self.0.options.client_pair.0);
         CertificateFacts::of_pem(&file.read().ok()?).ok()
@@ -180,13 +176,11 @@ impl Tls {
 
     /// Makes all listeners that share this `Tls` reject the client certificates that `revocations`
     /// lists, in the way that `on_revoked` selects. Only the first call has an effect.
-    #[doc(hidden)]
     pub fn enforce(&self, revocations: &Revocations, on_revoked: OnRevoked) {
         self.0.revocations.get_or_init(|| (revocations.clone(), on_revoked));
     }
 
     /// Checks the certificate of a new connection against the revocations.
-    #[doc(hidden)]
     pub fn admit<I>(&self, stream: &TlsStream<I>, remote: &str) -> Verdict {
         let presented = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
         match self.0.revocations.get().zip(presented) {
@@ -198,7 +192,6 @@ impl Tls {
     }
 
     /// Performs the TLS handshake of a connection. On failure, logs the reason and returns `None`.
-    #[doc(hidden)]
     pub async fn accept<I>(
         &self,
         io: I,
@@ -218,7 +211,6 @@ impl Tls {
     }
 
     /// Logs the rejection of a connection from `remote` whose TLS handshake never completed.
-    #[doc(hidden)]
     pub fn log_rejected(&self, remote: &str, why: &str) {
         self.log_rejection(
             remote,

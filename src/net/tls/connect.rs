@@ -62,7 +62,6 @@ impl ClientTls {
 
     /// Creates settings without a client certificate that trust a CA bundle, or else the system's
     /// CAs. Certificates in the bundle that cannot be parsed are skipped.
-    #[doc(hidden)]
     pub fn for_bundle(ca_file: Option<&Path>) -> Result<ClientTls, BadTls> {
         ClientTls::with_trust(&TlsOptions::default(), Some(TrustStore::open_bundle(ca_file)?))
     }
@@ -114,7 +113,6 @@ impl ClientTls {
     }
 
     /// Returns settings that offer HTTP/2 in ALPN, which gRPC servers may require.
-    #[doc(hidden)]
     pub fn for_grpc(&self) -> ClientTls {
         let mut config = ClientConfig::clone(&self.config);
         config.alpn_protocols = vec![b"h2".to_vec()];
@@ -122,7 +120,6 @@ impl ClientTls {
     }
 
     /// Performs the client's TLS handshake over `io`, and verifies the server for `host`.
-    #[doc(hidden)]
     pub async fn connect<I>(&self, io: I, host: &str) -> io::Result<TlsStream<I>>
     where
         I: AsyncRead + AsyncWrite + Unpin,

@@ -51,14 +51,12 @@ impl CertificateFacts {
     }
 
     /// The serial number, as its bytes in the certificate.
-    #[doc(hidden)]
     pub fn serial(&self) -> Vec<u8> {
         let parsed = X509Certificate::from_der(&self.der);
         parsed.map(|(_, it)| it.raw_serial().to_vec()).unwrap_or_default()
     }
 
     /// Returns the raw bytes of the certificate's public key, without the algorithm identifier.
-    #[doc(hidden)]
     pub fn public_key(&self) -> Vec<u8> {
         let parsed = X509Certificate::from_der(&self.der);
         parsed.map(|(_, it)| it.public_key().subject_public_key.data.to_vec()).unwrap_or_default()

@@ -21,7 +21,6 @@ pub struct BadFile {
 
 impl TlsOptions {
     /// Checks the files of a server, whose flags are `--{prefix}cert-file` and so on.
-    #[doc(hidden)]
     pub fn check_server_files(&self, prefix: &str) -> Result<(), BadFile> {
         let flag = |name: &str| format!("--{prefix}{name}-file");
         check_key_pair_files(
@@ -49,7 +48,6 @@ impl TlsOptions {
     }
 
     /// Checks the files of a client, whose flags are `--{prefix}cert`, `key` and `cacert`.
-    #[doc(hidden)]
     pub fn check_client_files(&self, prefix: &str) -> Result<(), BadFile> {
         let flag = |name: &str| format!("--{prefix}{name}");
         check_key_pair_files(

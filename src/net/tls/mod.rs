@@ -72,7 +72,3 @@ pub use self::revocations::Verdict;
 pub use self::revocations::{OnRevoked, Revocations, RevokedCertificate};
 #[cfg(any(test, feature = "testing"))]
 pub use self::testing::Authority;
-
-// The names that release 0.5.0 has for these types.
-#[doc(hidden)]
-pub use self::RevokedCertificate as Revoked;

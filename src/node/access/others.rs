@@ -36,7 +36,7 @@ pub(super) async fn revocation_digest(
 }
 
 /// Checks that a member can take part in a CA rotation. Fails if the member is silent or stuck, or
-/// runs an earlier release, whose new key the other nodes would not know.
+/// runs 0.7.0, whose new key the other nodes would not know.
 pub(super) async fn check_can_rotate(local: &NodeContext, member: u64) -> Result<(), LagCause> {
     let answer = if member == local.replica.identity().member.0 {
         rotation_readiness(local)

@@ -97,7 +97,6 @@ pub struct RotationState {
     /// The members that still use a node key from before the last completed rotation.
     #[serde(default)]
     pub kept_keys: Vec<String>,
-    /// Whether the responding node replaces its node key in a rotation. Release 0.2.0 does not.
-    #[serde(default)]
+    /// Always true: `cert rotate-ca` of 0.7.0 refuses a node that does not say so.
     pub replaces_key: bool,
 }

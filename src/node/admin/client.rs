@@ -60,14 +60,9 @@ impl AdminClient {
         self.decode_response(response).await
     }
 
-    /// Pings the node, and returns its identity and whether it serves linearizable reads. A node of
-    /// 0.3.0 reports neither.
+    /// Pings the node, and returns its identity and whether it serves linearizable reads.
     pub async fn asked(&self) -> Result<PingResponse, Failure> {
-        let asked: Option<_> = self.query("ping", b"null".into(), PING_TIMEOUT).await?;
-        Ok(asked.unwrap_or(PingResponse {
-            name: "this node of 0.3.0".to_owned(),
-            ..PingResponse::default()
-        }))
+        self.query("ping", b"null".into(), PING_TIMEOUT).await
     }
 
     /// Sends a POST request with a JSON body, and decodes the JSON response.
@@ -115,11 +110,6 @@ impl AdminClient {
 
         if response.status().is_success() {
             return Ok(response);
-        }
-        // A node that lacks the query runs a release from before the query was added.
-        if response.status() == http::StatusCode::NOT_FOUND && path.starts_with("/query/") {
-            let what = format!("the node of {} runs an earlier release", self.data_dir.display());
-            return Err(Kind::UNSUPPORTED.report(what, "restart it with this one").into());
         }
         // The node sends its error as a `Report` in JSON.
         let refused: Value = self.decode_response(response).await?;
@@ -171,61 +161,4 @@ pub(super) fn short_socket_path(data_dir: &Path) -> io::Result<(File, PathBuf)> 
     let directory = File::open(data_dir)?;
     let path = format!("/proc/self/fd/{}/{SOCKET}", directory.as_raw_fd());
     Ok((directory, path.into()))
-}
-
-#[cfg(test)]
-mod tests {
-    use axum::routing::{get, post};
-    use axum::{Json, Router};
-    use tokio_util::sync::CancellationToken;
-
-    use super::super::server::{ErrorResponse, bind_admin_socket};
-    use super::*;
-    use kat_wire::api::serve_pages;
-
-    async fn refuse() -> Result<Json<u8>, ErrorResponse> {
-        Err(Report::usage("seven is wrong", "use eight").into())
-    }
-
-    #[tokio::test]
-    async fn a_command_talks_to_the_node_of_a_directory() {
-        let folder = tempfile::tempdir().unwrap();
-        let data_dir = folder.path().join("long".repeat(40));
-        std::fs::create_dir(&data_dir).unwrap();
-        let admin = AdminClient::for_data_dir(&data_dir);
-        assert_eq!(admin.get::<u8>("/five").await.unwrap_err().exit(), 3);
-        let pages = Router::new()
-            .route("/five", get(async || Json(5)))
-            .route("/next", post(async |Json(number): Json<u8>| Json(number + 1)))
-            .route("/seven", get(refuse));
-        let stop = CancellationToken::new();
-        let serving = serve_pages(bind_admin_socket(&data_dir).unwrap(), pages, stop.clone());
-        let serving = tokio::spawn(serving);
-        assert_eq!(admin.get::<u8>("/five").await.unwrap(), 5);
-        assert_eq!(admin.post::<u8, u8>("/next", &7).await.unwrap(), 8);
-        let refused = admin.get::<u8>("/seven").await.unwrap_err();
-        assert_eq!(refused.exit(), 2);
-        assert!(refused.to_string().contains("seven is wrong"), "{refused}");
-        stop.cancel();
-        serving.await.unwrap();
-        assert_eq!(admin.get::<u8>("/five").await.unwrap_err().exit(), 3);
-    }
-
-    #[tokio::test]
-    async fn a_node_that_lacks_a_query_runs_an_earlier_release() {
-        let folder = tempfile::tempdir().unwrap();
-        let routes = Router::new().route("/query/old", post(async || Json(5)));
-        let listener = bind_admin_socket(folder.path()).unwrap();
-        tokio::spawn(serve_pages(listener, routes, CancellationToken::new()));
-        let admin = AdminClient::for_data_dir(folder.path());
-        let query = |name| admin.query::<u8>(name, Vec::new(), RESPONSE_HEADERS_TIMEOUT);
-
-        assert_eq!(query("old").await.unwrap(), 5);
-        let refused = query("new").await.unwrap_err();
-        assert_eq!(refused.exit(), Kind::UNSUPPORTED.exit(), "{refused}");
-        assert!(refused.to_string().contains("runs an earlier release"), "{refused}");
-
-        let no_query = admin.get::<u8>("/new").await.unwrap_err();
-        assert!(no_query.to_string().contains("unexpected response"), "{no_query}");
-    }
 }

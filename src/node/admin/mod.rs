@@ -26,7 +26,3 @@ pub(super) use server::{
 };
 pub use target::QueryTarget;
 pub(super) use target::malformed_query;
-
-// The names that release 0.5.0 has for these types.
-#[doc(hidden)]
-pub use self::{AdminClient as Admin, QueryTarget as Target, RemoteCluster as Remote};

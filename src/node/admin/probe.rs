@@ -16,7 +16,7 @@ use kat_server::member::status::{APPLY_WITHIN, PingResponse};
 pub(crate) struct EndpointProbe {
     pub(crate) connection: Arc<Connection>,
     pub(crate) asked: PingResponse,
-    /// Whether the member serves kat's query API; stock etcd and kat 0.2 do not.
+    /// Whether the member serves kat's query API; stock etcd does not.
     pub(crate) has_queries: bool,
 }
 
@@ -34,7 +34,6 @@ impl EndpointProbe {
             answer => answer.ok(),
         };
 
-        // `asked` describes the member. Members of 0.3.0 respond with `null`, which does not parse.
         let mut asked = match answer.as_ref().and_then(|json| serde_json::from_slice(json).ok()) {
             Some(asked) => asked,
             None => {

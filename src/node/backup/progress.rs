@@ -39,7 +39,6 @@ impl Progress {
     }
 
     /// Begins a step that will process `total` bytes.
-    #[doc(hidden)]
     pub fn begin(&self, step: &'static str, total: u64) {
         let mut current = self.step.lock();
         self.done.store(0, Ordering::Relaxed);
@@ -49,14 +48,12 @@ impl Progress {
 
     /// Begins a step whose worker reports its own progress. Returns the counters for the total and
     /// the completed bytes, and the token that cancels the worker.
-    #[doc(hidden)]
     pub fn share(&self, step: &'static str) -> ([&Arc<AtomicU64>; 2], CancellationToken) {
         self.begin(step, 0);
         ([&self.total, &self.done], self.stop.clone())
     }
 
     /// Adds `bytes` to the completed bytes. Fails if the command was cancelled.
-    #[doc(hidden)]
     pub fn advance(&self, bytes: usize) -> io::Result<()> {
         self.done.fetch_add(bytes as u64, Ordering::Relaxed);
         // `Interrupted` would make the caller try again.
@@ -69,7 +66,6 @@ impl Progress {
     }
 
     /// Waits until the command is cancelled.
-    #[doc(hidden)]
     pub async fn stopped(&self) {
         self.stop.cancelled().await;
     }

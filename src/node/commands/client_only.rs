@@ -49,33 +49,12 @@ pub struct RemoteStore {
     pub allow_plaintext: bool,
 }
 
-/// Runs a node without a member, using the cluster in an external store, until it is asked to stop.
+/// Runs a node without a member, on the cluster in an external store, until it is asked to stop. If
+/// `purpose` is `Init`, it first creates the cluster, unless the store has one with the same name.
+/// `files` has the CA and the client certificate for TLS.
 ///
 /// # Errors
-/// Fails if the external store has no cluster, or refuses the user.
-pub async fn run_client_only(
-    inputs: Inputs,
-    remote: RemoteStore,
-    on_ready: OnReady,
-) -> Result<(), Failure> {
-    with_external_store(Purpose::Run, inputs, remote, TlsFiles::default(), on_ready).await
-}
-
-/// Creates a cluster in an external store, unless the store has one with the same name, and then
-/// runs a node without a member.
-///
-/// # Errors
-/// Fails if the external store holds another cluster, or refuses the user.
-pub async fn init_client_only(
-    inputs: Inputs,
-    remote: RemoteStore,
-    on_ready: OnReady,
-) -> Result<(), Failure> {
-    with_external_store(Purpose::Init, inputs, remote, TlsFiles::default(), on_ready).await
-}
-
-/// Runs [`init_client_only`] if `purpose` is `Init`, and otherwise [`run_client_only`]. `files` has
-/// the CA and the client certificate for TLS.
+/// Fails if the external store has no cluster or another one, or refuses the user.
 pub async fn with_external_store(
     purpose: Purpose,
     inputs: Inputs,

@@ -130,7 +130,6 @@ impl StoppedNode {
     }
 
     /// Overrides the clock's choice of the revision after the recovery.
-    #[doc(hidden)]
     pub fn choose_revision(&mut self, revision: RevisionChoice) {
         self.revision = revision;
     }

@@ -37,7 +37,6 @@ pub struct ListedSnapshot {
 
 impl ListedSnapshot {
     /// Returns when the snapshot was saved, if that is known.
-    #[doc(hidden)]
     pub fn saved(&self) -> Option<Timestamp> {
         self.node.as_ref().map(|_| self.time)
     }

@@ -135,22 +135,13 @@ pub struct RestoreResult {
 }
 
 /// Verifies a snapshot, and decides what to restore. It changes no file, except that it completes
-/// an interrupted restore unless `dry_run` is set.
+/// an interrupted restore unless `dry_run` is set. If `fetch` returns a snapshot from the archive,
+/// that snapshot is used instead of `options.file`.
 ///
 /// # Errors
 /// Fails if the node is running, its directory belongs to something else, or the file is not an
 /// intact snapshot.
-pub fn plan(
-    inputs: &Inputs,
-    options: &RestoreOptions,
-    progress: &Progress,
-) -> Result<PlannedRestore, Failure> {
-    plan_from(inputs, options, || Ok(None), progress)
-}
-
-/// Plans a restore like [`plan`]. If `fetch` returns a snapshot from the archive, that snapshot is
-/// used instead of `options.file`.
-pub fn plan_from(
+pub fn plan_restore(
     inputs: &Inputs,
     options: &RestoreOptions,
     fetch: impl FnOnce() -> Result<Option<ArchiveSnapshot>, Failure>,
@@ -319,7 +310,6 @@ fn new_node_from_snapshot(
 
 impl PlannedRestore {
     /// Returns the warning about revoked certificates that the restore may make valid again.
-    #[doc(hidden)]
     pub fn warning(&self) -> String {
         if !self.certificates.is_empty() {
             return "Certificates the CA and the newest revocations of that timeline apply"
@@ -331,7 +321,6 @@ impl PlannedRestore {
 
     /// Returns the location of the archive (the continuous backup) to which the restored node will
     /// write, if one is configured.
-    #[doc(hidden)]
     pub fn archive(&self) -> Option<String> {
         let settings = self.config.spec.member_settings().archive?;
         Some(settings.in_data_dir(&self.plan.data_dir).location.to_string())
@@ -339,7 +328,6 @@ impl PlannedRestore {
 
     /// Sets the revision at which the restored store begins. `above` is a revision that clients
     /// have seen, and `by` is an exact increase, without the clock. Fails if one is out of range.
-    #[doc(hidden)]
     pub fn raise(&mut self, above: Option<i64>, by: Option<i64>) -> Result<(), Report> {
         let choice = revision::check_revision_flags(above, by)?;
         let plan = &mut self.plan;

@@ -77,20 +77,7 @@ pub struct SnapshotNotes {
 /// Fails if there is no node, its store cannot be read, or the target cannot be written. If damage
 /// has destroyed keys, the error lists them, and the intact keys are saved only to a
 /// [`SnapshotTarget::File`].
-pub async fn save(
-    inputs: Inputs,
-    target: SnapshotTarget,
-    progress: Progress,
-) -> Result<Option<SavedSnapshot>, Failure> {
-    let (saved, notes) = save_with_warning(inputs, target, progress).await?;
-    if let Some(warning) = notes.warning {
-        tracing::warn!(event = "snapshot_incomplete", "{warning}");
-    }
-    Ok(saved)
-}
-
-/// Saves a snapshot like [`save`], and also returns its source and any warning.
-pub async fn save_with_warning(
+pub async fn save_snapshot(
     inputs: Inputs,
     target: SnapshotTarget,
     progress: Progress,
@@ -101,7 +88,6 @@ pub async fn save_with_warning(
 
 /// Saves a snapshot of the member at one of `remote`'s endpoints. The notes name that member, and
 /// warn if it may be stale.
-#[doc(hidden)]
 pub async fn save_remote(
     remote: RemoteCluster,
     target: SnapshotTarget,

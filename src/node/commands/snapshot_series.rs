@@ -18,7 +18,6 @@ use kat_server::member::{SeriesFile, check_listed_mounts};
 /// Adds a verified snapshot to a directory, and then deletes all but `keep` of its cluster.
 ///
 /// On a full disk, it deletes first, but never to fewer than `keep`: the save can fail again.
-#[doc(hidden)]
 pub async fn save_to_series(
     remote: RemoteCluster,
     directory: &Path,

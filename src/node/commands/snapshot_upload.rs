@@ -21,7 +21,6 @@ use kat_server::errors::{Kind, Report};
 ///
 /// # Errors
 /// Fails if the input is not an intact snapshot, or cannot be written to the volume.
-#[doc(hidden)]
 pub fn upload_snapshot(
     options: &RestoreOptions,
     path: &Path,

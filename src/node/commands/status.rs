@@ -11,11 +11,9 @@ use std::time::{Duration, SystemTime};
 use jiff::Timestamp;
 use rustix::fs::{Access, access};
 use serde::Serialize;
-use serde::de::DeserializeOwned;
 use tokio::time::timeout;
 
 use crate::admin::AdminClient;
-use crate::context::facts::ClusterStatus;
 use crate::context::facts::LogPosition;
 use crate::data_dir::lineage::check_not_replaced;
 use crate::data_dir::place::newest_mtime;
@@ -28,6 +26,7 @@ use crate::data_dir::remember::start_command;
 use crate::data_dir::state_file::{NodeRecord, NodeState};
 use crate::options::replica_options;
 use crate::ports::Ports;
+use crate::status::Verdict;
 use crate::status::voters::REPLACED_CLUSTER_WARNING;
 use crate::systemctl;
 use kat_core::engine::free_bytes;
@@ -45,19 +44,9 @@ const STATUS_RESPONSE_TIMEOUT: Duration = Duration::from_millis(4500);
 /// The minimum free disk space, in bytes, with which the storage engine can start.
 const FREE_DISK_BYTES_MIN: u64 = 4 << 20;
 
-/// The state of a node, and of its cluster if it runs.
-#[derive(Clone, Debug, Serialize)]
-#[serde(tag = "agent", rename_all = "lowercase")]
-pub enum Status {
-    /// The node is running, and has reported the status of its cluster.
-    Running(Box<ClusterStatus>),
-    /// The node is stopped, or does not respond.
-    Stopped(Box<StoppedStatus>),
-}
-
 /// The status of a node that is stopped or does not respond, read from its data directory.
 #[derive(Clone, Debug, Serialize)]
-#[serde(rename_all = "camelCase")]
+#[serde(tag = "agent", rename = "stopped", rename_all = "camelCase")]
 pub struct StoppedStatus {
     /// The cluster's name.
     pub cluster: String,
@@ -116,19 +105,12 @@ impl fmt::Display for LogPosition {
     }
 }
 
-/// Returns the status of the node whose data directory `inputs` select.
+/// Returns the status of the node whose data directory `inputs` select. The inner error is the
+/// status of a stopped node.
 ///
 /// # Errors
 /// Fails if the directory has no node, or the node belongs to no cluster.
-pub async fn status(inputs: Inputs) -> Result<Status, Failure> {
-    Ok(verdict(inputs).await?.map_or_else(Status::Stopped, Status::Running))
-}
-
-/// Gets the status like [`status`], but decodes a running node's response as `T`. The inner error
-/// is the status of a stopped node.
-pub async fn verdict<T: DeserializeOwned>(
-    inputs: Inputs,
-) -> Result<Result<T, Box<StoppedStatus>>, Failure> {
+pub async fn verdict(inputs: Inputs) -> Result<Result<Verdict, Box<StoppedStatus>>, Failure> {
     let environment = inputs.environment.clone();
     let place = place::of(inputs)?;
     let data_dir = &place.paths.data_dir;

@@ -8,8 +8,8 @@ use rustix::fs::{CWD, Mode, mkfifoat};
 
 use super::recover::examine;
 use super::snapshot_list::list;
-use super::snapshot_restore::{RestoreOptions, plan};
-use super::status::{Status, status};
+use super::snapshot_restore::{RestoreOptions, plan_restore};
+use super::status::verdict;
 use crate::backup::progress::{Progress, interrupted_error};
 use crate::backup::write::write_store_snapshot;
 use crate::context::tests::TestDirectory;
@@ -73,7 +73,7 @@ async fn a_joining_node_is_recovered_only_if_it_has_a_snapshot() {
 #[tokio::test]
 async fn a_joining_node_has_a_status_only_if_it_has_a_snapshot() {
     let directory = joining_without_snapshot();
-    let refused = refusal(status(directory.inputs.clone()).await);
+    let refused = refusal(verdict(directory.inputs.clone()).await);
     assert_eq!(refused, unfinished_join_error(&directory.paths.data_dir));
 
     let directory = TestDirectory::new(NodeState::JoinInProgress);
@@ -81,9 +81,7 @@ async fn a_joining_node_has_a_status_only_if_it_has_a_snapshot() {
     origin.genesis.members[0].is_learner = true;
     origin.genesis.members.push(directory.voter(2));
     create(&directory.paths.data_dir, &origin).unwrap();
-    let Status::Stopped(found) = status(directory.inputs.clone()).await.unwrap() else {
-        panic!("the node does not run");
-    };
+    let found = verdict(directory.inputs.clone()).await.unwrap().unwrap_err();
     assert_eq!(found.cause, Some(unpromoted_learner_error(&directory.paths.data_dir)));
 }
 
@@ -125,14 +123,14 @@ fn a_restore_that_is_interrupted_after_the_import_keeps_the_old_store() {
     let before = (record(), siblings());
 
     let progress = Progress::default();
-    let planned = plan(&directory.inputs, &options, &progress).unwrap();
+    let planned = plan_restore(&directory.inputs, &options, || Ok(None), &progress).unwrap();
     // The restore copies the certificates after it has imported the snapshot.
     cancel_during_read(&directory.paths.pki_dir.join("node.crt"), &progress);
     assert_eq!(refusal(planned.carry_out(&progress)), interrupted_error());
     assert_eq!((record(), siblings()), before);
 
     let progress = Progress::default();
-    let planned = plan(&directory.inputs, &options, &progress).unwrap();
+    let planned = plan_restore(&directory.inputs, &options, || Ok(None), &progress).unwrap();
     assert!(planned.carry_out(&progress).unwrap().old.is_some());
     assert_ne!(record(), before.0);
 }

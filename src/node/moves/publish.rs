@@ -45,8 +45,8 @@ pub(crate) async fn keep_urls_published(local: NodeContext) {
         }
 
         if !is_listed {
-            // This does not wait until the node has caught up: a raft leader of an older version
-            // sends a snapshot to the listed URL only.
+            // This does not wait until the node has caught up: its snapshot may go to the
+            // listed URL.
             let urls = local.location.peer_urls();
             update_own_peer_urls(&local.replica, &urls).await;
             is_listed = local.replica.linearize().await.is_ok()

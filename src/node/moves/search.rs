@@ -149,7 +149,7 @@ async fn announce_to_url(local: &NodeContext, url: String) -> AnnouncementOutcom
         }
     };
 
-    // An older version does not have the route. Its response still shows where it is.
+    // A response without a reply still shows where the member is.
     let reply: AnnouncementReply =
         body.and_then(|it| serde_json::from_slice(&it).ok()).unwrap_or_default();
     let advertised: Vec<_> = dialable_urls(&reply.peer_urls).take(URLS_PER_MEMBER_MAX).collect();

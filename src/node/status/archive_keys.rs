@@ -23,20 +23,6 @@ pub(super) fn key_mismatch_problem(rows: &[Row]) -> Option<Diagnosis> {
     Some(Diagnosis::new(DiagnosisKind::Backup, Health::Degraded, text, fix))
 }
 
-/// Returns a text that names the members whose keys cannot be compared with those of the others.
-pub(super) fn describe_unchecked_keys(rows: &[Row]) -> Option<String> {
-    rows.iter().find_map(fingerprints)?;
-    let is_silent = |row: &&Row| {
-        let details = &row.extra.notes.details;
-        details.contains_key("archive") && !details.contains_key("archiveKeys")
-    };
-    let names = Vec::from_iter(rows.iter().filter(is_silent).map(Row::name)).join(", ");
-    if names.is_empty() {
-        return None;
-    }
-    Some(format!("the archive key of {names}: kat reports it from 0.7 on"))
-}
-
 /// Returns the fingerprints of a member's keys, if it has at least one.
 fn fingerprints(row: &Row) -> Option<Vec<&str>> {
     let listed = row.extra.notes.details.get("archiveKeys")?.as_array()?;

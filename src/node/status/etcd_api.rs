@@ -1,4 +1,4 @@
-//! Checks members through etcd's API, for members that run stock etcd or kat 0.2.
+//! Checks members through etcd's API, for members that run stock etcd.
 //!
 //! `Status` gives the facts, and a linearizable read shows that the member has applied all that is
 //! committed. No call writes to the log. Such a member keeps no record of how long its reads have

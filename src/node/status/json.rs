@@ -1,4 +1,4 @@
-//! The form of a [`Row`] in the JSON of the status: a released `NodeStatus` with further fields.
+//! The form of a [`Row`] in the JSON of the status: one object, without the members' notes.
 
 use std::collections::BTreeMap;
 

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use super::archive_keys::describe_unchecked_keys;
 use super::migration::{self, MigrationPhase};
 use super::tally::is_responding_voter;
 use crate::context::facts::NodeFacts;
@@ -17,10 +16,8 @@ pub(super) fn footer_lines(rows: &[Row], phase: Option<MigrationPhase>) -> Vec<L
     lines.extend(merged_member_lines(rows));
     lines.extend(storage_format_line(rows));
     lines.extend(no_backups_line(rows));
-    let unchecked = describe_unchecked_links(rows)
-        .into_iter()
-        .chain(describe_unchecked_quotas(rows))
-        .chain(describe_unchecked_keys(rows));
+    let unchecked =
+        describe_unchecked_links(rows).into_iter().chain(describe_unchecked_quotas(rows));
     lines.extend(unchecked.map(|text| Line { heading: "Unchecked".to_owned(), text }));
     lines
 }

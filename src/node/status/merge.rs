@@ -20,8 +20,7 @@ pub(super) fn merge_similar(problems: &[Diagnosis]) -> Vec<Diagnosis> {
     groups.iter().map(|group| merge_group(group[0], &group[1..])).collect()
 }
 
-/// Returns whether two problems would be printed as the same line. Their kinds may differ, because
-/// a member of an earlier release sends none.
+/// Returns whether two problems would be printed as the same line.
 fn reads_the_same(first: &Diagnosis, second: &Diagnosis) -> bool {
     first.health == second.health
         && first.fix == second.fix

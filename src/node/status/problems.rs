@@ -45,7 +45,7 @@ fn find_all_problems(status: &Verdict) -> Vec<Diagnosis> {
     found.extend(alarm_problems(status, setup));
     found.extend(rows.iter().filter_map(voters::unchecked_member_problem));
     for row in rows {
-        found.extend(row.extra.notes.problems.iter().map(|it| it.reported_by(row.name())));
+        found.extend(row.extra.notes.problems.iter().cloned());
     }
 
     found.extend(certificates::client_expiry_problems(rows, status.now, setup));

@@ -24,7 +24,7 @@ pub(super) fn quota_mismatch_problem(rows: &[Row]) -> Option<Diagnosis> {
     let parts: Vec<_> = settings.iter().map(part).collect();
     let text = format!("the quotas of prefixes differ: {}", parts.join("; "));
     let fix = "give all members the same: each checks only the writes that it receives, and \
-               etcd and kat 0.2 check none";
+               etcd checks none";
     Some(Diagnosis::new(DiagnosisKind::Quota, Health::Ok, text, fix))
 }
 

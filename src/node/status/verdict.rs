@@ -14,34 +14,46 @@ use super::{lines, tally};
 use crate::context::facts::{Health, KatLeader, NodeFacts, Role};
 use kat_server::member::status::{Diagnosis, Line, Row, Survey};
 
-/// The status of a cluster: its health, members and problems. Its JSON extends that of the released
-/// `ClusterStatus`, which is all that a node of 0.2.0 sends.
+/// The status of a cluster: its health, members and problems.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-#[allow(missing_docs, reason = "`ClusterStatus` describes the fields")]
 pub struct Verdict {
+    /// The cluster's name.
     pub cluster: String,
+    /// The cluster's UID.
     pub uid: String,
+    /// The cluster's overall health, which is that of its worst problem.
     pub health: Health,
+    /// A one-line description of the cluster's health.
     pub summary: String,
+    /// The name of the node that produced this status.
     pub seen_by: String,
+    /// When this status was taken.
     pub now: Timestamp,
+    /// The number of voters.
     pub voters: usize,
+    /// The number of voters that respond, replicate, and can all connect to one another.
     pub voters_up: usize,
+    /// How many further voters can fail before the store refuses writes.
     pub tolerates: usize,
+    /// Whether a majority of the voters replicates, or is electing a raft leader.
     pub has_quorum: bool,
+    /// The raft term.
     pub term: u64,
+    /// The name of the raft leader, if there is one.
     pub raft_leader: Option<String>,
+    /// The KAT Leader (the winner of the agents' election, not the raft leader), if there is one.
     pub kat_leader: Option<KatLeader>,
+    /// The status of each member.
     #[serde(with = "super::json")]
     pub nodes: Vec<Row>,
+    /// The cluster's problems, the worst first.
     pub problems: Vec<Diagnosis>,
-    #[serde(default)]
+    /// How the members are run, which decides the advice.
     pub setup: ClusterSetup,
     /// The phase of a migration from etcd, if there is one.
     migration: Option<MigrationPhase>,
     /// The lines that `kat-agent status` prints below the table of members.
-    #[serde(default)]
     pub lines: Vec<Line>,
     /// The operator's endpoints that serve this cluster: each URL with its member's id.
     #[serde(skip)]

@@ -42,14 +42,12 @@ impl Address {
     }
 
     /// Returns the source address from which this machine reaches a server, unless it is loopback.
-    #[doc(hidden)]
     pub fn toward(server: &Endpoint) -> Option<IpAddr> {
         let Socket::Tcp(host, port) = &server.socket else { return None };
         (host.as_str(), *port).to_socket_addrs().ok()?.find_map(source_address_toward)
     }
 
     /// Returns whether an IP address is assigned to this machine.
-    #[doc(hidden)]
     pub fn is_here(ip: IpAddr) -> bool {
         is_local_address(ip)
     }

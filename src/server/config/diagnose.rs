@@ -142,7 +142,6 @@ impl InvalidConfig {
     }
 
     /// Summarizes the errors of a file, for a command that continues without that file.
-    #[doc(hidden)]
     pub fn to_report(&self) -> Report {
         let Self { file, problems, .. } = self;
         let line = problems[0].labels.first().map(|(place, _)| format!(" in line {}", place.line));

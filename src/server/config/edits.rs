@@ -74,7 +74,6 @@ impl DesiredFields {
     ///
     /// # Errors
     /// Fails if the file is unreadable or invalid.
-    #[doc(hidden)]
     pub fn read(path: &Path, node: &Config) -> Result<DesiredFields, InvalidConfig> {
         let mut inputs = Inputs::default().of_file(Some(ConfigSource::File(path.to_owned())));
         inputs.remembered_node_name = Some(node.node_name.clone());
@@ -83,7 +82,6 @@ impl DesiredFields {
     }
 
     /// Returns the stored values of the fields that have another value in this file.
-    #[doc(hidden)]
     pub fn stored_differences(&self, stored: &Spec) -> Map<String, Json> {
         let values = stored.values.iter().map(|(path, value)| ((*path).to_owned(), value.clone()));
         values
@@ -93,7 +91,6 @@ impl DesiredFields {
 
     /// Returns the paths of the per-node fields that were edited since `at_start`, and that take
     /// effect when `node` restarts.
-    #[doc(hidden)]
     pub fn node_edits(&self, at_start: &DesiredFields, node: &Config) -> Vec<&'static str> {
         let own =
             FIELDS.iter().filter(|field| field.scope == FieldScope::Node && field.change != LIVE);

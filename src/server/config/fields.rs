@@ -146,7 +146,7 @@ pub(super) static FIELDS: &[Field] = &[
         "the file with the token for join.url"),
 ];
 
-/// Fields that kat 0.2.0 does not know. They are stored only if they differ from their default.
+/// Fields that are stored only if they differ from their default, as in all stored configurations.
 pub(super) const FIELDS_STORED_IF_SET: &[&str] = &[
     "maxTxnOps",
     "maxRequestBytes",
@@ -234,7 +234,7 @@ impl Field {
                 let read = self.shape.validate_text(&bytes.to_string());
                 read.map_err(|hint| refused(ProblemKind::BAD_VALUE, value, "", &hint))
             }
-            // The list is stored as one string, which nodes of 0.3.0 read too.
+            // The list is stored as one string.
             (Quotas, TypedValue::List(list)) => {
                 list.iter().try_for_each(|item| text(item, "an item is").map(drop))?;
                 let items: Vec<_> = list.iter().map(YamlValue::scalar_text).collect();

@@ -53,7 +53,6 @@ pub struct Config {
     /// The offset that is added to every port of this node.
     pub port_offset: u16,
     /// The errors of a file that a command has ignored. A node never starts with such a file.
-    #[doc(hidden)]
     pub file_error: Option<InvalidConfig>,
     /// The origin of each value that is not a default, by field path.
     pub(super) origins: BTreeMap<&'static str, ValueOrigin>,
@@ -315,7 +314,6 @@ impl Config {
     }
 
     /// Returns whether the configuration includes the stored fields of an existing node.
-    #[doc(hidden)]
     pub fn is_of_node(&self) -> bool {
         matches!(self.origins.get("metadata.name"), Some(ValueOrigin::Store))
     }

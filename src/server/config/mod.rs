@@ -62,11 +62,3 @@ pub use salvage::load_despite_file_errors;
 pub use spec::{LogFormat, Spec, StoreProfile};
 pub use tracker::{AddressTracker, LostAddresses};
 pub(super) use value::{TypedValue, YamlMapEntry, YamlValue};
-
-// The names that release 0.5.0 has for these types.
-#[doc(hidden)]
-pub use self::{
-    AddressTracker as Tracker, ChangeTiming as Effect, DesiredFields as Wanted,
-    InvalidConfig as Invalid, ProblemKind as Kind, RefusedChange as Refused, SourceSpan as Place,
-    StoredConfig as Stored,
-};

@@ -77,10 +77,8 @@ pub struct Spec {
     /// The hours of history that automatic compaction keeps; 0 turns automatic compaction off.
     pub store_compaction_hours: u32,
     /// The maximum number of operations in one list of a txn, as etcd's `--max-txn-ops`.
-    #[doc(hidden)]
     pub max_txn_ops: usize,
     /// The maximum size of a write request in bytes, as etcd's `--max-request-bytes`.
-    #[doc(hidden)]
     pub max_request_bytes: usize,
     /// The directory of keys and certificates.
     #[serde(rename = "tls.pkiDir")]
@@ -99,11 +97,9 @@ pub struct Spec {
     pub metrics: String,
     /// The URL through which `run` joins a cluster if this machine has no node yet.
     #[serde(rename = "join.url")]
-    #[doc(hidden)]
     pub join_url: Option<String>,
     /// The file with the join token for `join_url`.
     #[serde(rename = "join.tokenFile")]
-    #[doc(hidden)]
     pub join_token_file: Option<PathBuf>,
     /// The JSON values of all fields, including the fields that the agent only stores.
     #[serde(skip)]
@@ -176,7 +172,6 @@ impl Spec {
 
     /// Returns the kat-specific settings of the node's member: archive, repair, prefix quotas and
     /// memory limit.
-    #[doc(hidden)]
     pub fn member_settings(&self) -> MemberSettings {
         const CHECKED: &str = "the table of fields has checked the value";
         let text = |field: &str| self.values[field].as_str().expect(CHECKED);

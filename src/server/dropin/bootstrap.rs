@@ -254,6 +254,12 @@ impl BootstrapSettings {
                     programs.push((list.cluster, program));
                     lists.push(list);
                 }
+                Err(why) if why.code() == tonic::Code::OutOfRange => {
+                    let fix = "nothing was changed: upgrade the other members, and start it again";
+                    return Err(Kind::STORE
+                        .report("cannot join the cluster", fix)
+                        .because(why.message()));
+                }
                 Err(why) => {
                     tracing::info!(error = why.message(), "another member does not answer yet");
                 }

@@ -72,14 +72,9 @@ pub use self::log_output::start_log;
 pub use self::messages::log_refusal;
 pub use self::parse::Flags;
 pub use self::pod::variables::{client_variables, upload_path};
-pub use self::proxies::run_proxy_until_signal;
 pub use self::proxies::{is_proxy, proxy_help, run_proxy};
 pub use self::restored::{record_first_host, refuse_served_member};
 pub(super) use self::serve::{MemberStage, create_repairer, run_member};
 pub use self::serve::{ProcessExit, serve};
 pub use self::settings::Settings;
 pub use self::value::boolean as parse_boolean;
-
-// The names that release 0.5.0 has for these types.
-#[doc(hidden)]
-pub use self::ProcessExit as Ended;

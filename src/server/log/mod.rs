@@ -20,7 +20,3 @@ pub use printable::printable;
 pub use priority::{fatal_text, is_journal};
 pub(super) use rotation::{RotatingFile, RotationConfig};
 pub use spool::flush;
-
-// The names that release 0.5.0 has for these types.
-#[doc(hidden)]
-pub use self::LineFormat as Form;

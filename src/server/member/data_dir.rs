@@ -17,6 +17,8 @@
 //! | `archive-mount` | the mount point of the archive's disk |
 //! | `diverged` | a marker on a member whose data differs from the etcd members' |
 //! | `restore-id`, `recovering` | the restore that created the member; an unfinished recovery |
+//! | `lock` | locked by the running process; on a node, outside `member/` |
+//! | `snap/`, `wal/` | the markers for stock etcd and for scripts (`marker.rs`) |
 //! | `restored` | a marker on a restored member that has never run |
 //! | `awaits-first-host` | the host that began the restore, until a restored peer has responded |
 //! | `force-flag-spent` | a marker that `--force-new-cluster` has done its work |
@@ -38,7 +40,7 @@ use kat_core::engine::synced;
 pub const MEMBER: &str = "member";
 /// The temporary name of the member's directory while the member is created.
 pub const NEW_MEMBER: &str = "member.new";
-/// The directory that keeps the [`MEMBER`] of a pod after its cluster has removed it.
+/// The directory that keeps a removed [`MEMBER`] after its process has joined again.
 pub(super) const REMOVED_MEMBER_DIR: &str = "member.removed";
 /// The directory of the raft log, below [`MEMBER`].
 pub const LOG: &str = "log";

@@ -1,6 +1,6 @@
 //! Keeps the damaged files of the last repairs in `member/damaged-TIME`, while the disk has room.
 //! The same holds for `member/superseded`, the store that a snapshot has replaced, and for the
-//! removed member of a pod.
+//! files of a removed member.
 
 use std::fs;
 use std::io;
@@ -95,7 +95,7 @@ pub(super) fn directory_size_bytes(directory: &Path) -> u64 {
 }
 
 /// Lists the directories of earlier stores in deletion order: the store that a snapshot has
-/// replaced, a pod's removed member, and then the damaged files of repairs, the oldest first.
+/// replaced, a removed member, and then the damaged files of repairs, the oldest first.
 pub(super) fn list_old_store_dirs(member_dir: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(member_dir).into_iter().flatten().flatten();
     let kept =

@@ -117,7 +117,6 @@ pub struct Routes {
 impl Routes {
     /// Returns all routes that a peer listener serves beside the API: the program's `peers` routes,
     /// and those for status and repair requests.
-    #[doc(hidden)]
     pub fn for_members(
         &self,
         observer: &Arc<status::Observer>,

@@ -1,7 +1,7 @@
 //! [`Lock`]: lets one process at a time use a data directory.
 //!
-//! The lock is an `flock` on the directory, which a crash releases. Other hosts of an NFS volume,
-//! and releases up to 0.3.0, see only the lock on a lock file. A node has that file at the top of
+//! The lock is an `flock` on the directory, which a crash releases. Other hosts of an NFS volume
+//! see only the lock on a lock file. A node has that file at the top of
 //! its data directory, and any other member in `member/`, because `etcdutl snapshot restore` needs
 //! an empty directory.
 //!

@@ -113,7 +113,6 @@ pub use revisions::{
 };
 pub use salvage::SalvagedStore;
 pub(super) use samples::REVISION_TIMES_FILE as REVISION_TIMES;
-#[doc(hidden)]
 pub use snapshot_series::SeriesFile;
 pub(super) use snapshot_series::newest_in_series;
 pub use snapshots::cannot_catch_up;
@@ -122,10 +121,3 @@ pub(super) use stock::{refuse_beside_migrated_member, refuse_orphaned_wal};
 pub(super) use stopped::read_members;
 pub(crate) use stopped::with_engines_beside_etcd;
 pub use stopped::{StoppedMember, catch, with_engines};
-
-// The names that release 0.5.0 has for these types.
-#[doc(hidden)]
-pub use self::{
-    HistoryRetention as History, QueryAllArguments as ForAll, SalvagedStore as Salvaged,
-    StopReason as End, UpkeepSettings as Upkeep,
-};

@@ -1,7 +1,7 @@
 //! [`RevisionSampleFile`]: when the store had which revision, for periodic compaction.
 //!
 //! The samples are in `member/revision-times`, so that a member which restarts more often than its
-//! retention compacts all the same. Earlier releases ignore the file. A file that is missing,
+//! retention compacts all the same. A file that is missing,
 //! damaged or of another cluster only delays the next compaction by one period.
 //!
 //! The file holds the samples' ages, and the wall-clock time at which it was written. While the

@@ -231,10 +231,6 @@ fn round_to_thousandths(number: f64) -> f64 {
     (number * 1000.0).round() / 1000.0
 }
 
-// The names that release 0.5.0 has for these types.
-#[doc(hidden)]
-pub use self::{LoadGrouping as By, MissingMember as Missing};
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -49,7 +49,3 @@ pub(super) use others::{detect_compatible_phase, peers_if_all_unresponsive};
 pub(super) use plan::TakeoverPlan;
 pub use quota::QuotaExcess;
 pub(super) use takeover::{record_wal_dir, take_over_data_dir};
-
-// The names that release 0.5.0 has for these types.
-#[doc(hidden)]
-pub use self::{QuotaExcess as Excess, RevertedMember as Returned, TakeoverCheck as Checked};

@@ -42,7 +42,3 @@ pub use service::{
     start_command,
 };
 pub use signals::{SecondSignal, StopDelayGuard, StopSignal, StopSignalReceiver};
-
-// The names that release 0.5.0 has for these types.
-#[doc(hidden)]
-pub use self::{Deadline as Due, StopDelayGuard as AwaitedAnswer, StopSignal as Stop};

@@ -130,7 +130,6 @@ impl StopSignal {
 ///
 /// A signal to a process group arrives twice if a parent in that group, such as `make` or
 /// `timeout`, also forwards it. The copy must not pass for an operator's demand to exit at once.
-#[doc(hidden)]
 pub struct StopSignalReceiver {
     terminate: Signal,
     interrupt: Signal,

@@ -129,7 +129,7 @@ async fn prepare_to_close(
         return unable("the process cannot restart itself".to_owned(), "restart it");
     }
     if damage.fault == Fault::Log
-        && let Err(why) = check_replaceable(network, replica, others)
+        && let Err(why) = check_replaceable(network, replica)
     {
         return unable(why, "remove the member, and add it again with an empty directory");
     }

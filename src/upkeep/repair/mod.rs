@@ -43,10 +43,3 @@ pub use procedure::{due, on_crash, on_outdated, open};
 pub use repairer::{OpenFailure, PanicReaction, REPAIRS_MAX, RepairError, Repairer, Waiter};
 pub use running::{attach, run};
 pub use setup::{Repair, Setup};
-
-// The names that release 0.5.0 has for these types.
-#[doc(hidden)]
-pub use self::{
-    KnownPeers as Known, LostMember as Lost, PanicReaction as Reaction, RepairError as Declined,
-    RepairRecord as Entry,
-};

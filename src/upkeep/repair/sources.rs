@@ -109,10 +109,8 @@ impl<'a> StoreFetcher<'a> {
                 "start the other members, and keep this one running or start it again"
             }
             Obstacle::NoSource => {
-                "start the other members, and keep this one running or start it again. One of \
-                 release 0.2.0 cannot send its store"
+                "start the other members, and keep this one running or start it again"
             }
-            Obstacle::Older => "upgrade one of them",
             Obstacle::Alone => "restore a backup",
             Obstacle::Migration => "remove this member, and add it again with a new directory",
             Obstacle::Quorum | Obstacle::Turn(_) | Obstacle::Closed(_) => {

@@ -44,7 +44,3 @@ pub use removal::{await_removal, is_removed, on_refused, on_removed};
 pub use running::{check_start, run};
 pub use start::{StartMode, await_return, begin, check_takeover, move_removed_member_aside, pause};
 pub use stop::await_stop;
-
-// The names that release 0.5.0 has for these types.
-#[doc(hidden)]
-pub use self::StartMode as Beginning;

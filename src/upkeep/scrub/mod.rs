@@ -10,7 +10,6 @@
 //!   quorum, or in a migration, which has its own comparison) a member only reads its files.
 //! - Each member judges only itself. Its store differs if a majority of the voters agrees on other
 //!   checksums.
-//! - A peer that does not scrub, such as kat 0.2.0, is only queried for HashKV.
 //!
 //! A finding survives a restart. It ends when a scrub finds the member intact, or when the member
 //! receives a new store. A member that differs from the majority fails its readiness probes, but
@@ -35,7 +34,3 @@ pub use peers::{DIGEST_QUERY, Response};
 pub use record::{Finding, FindingKind, Outcome};
 pub use state::{Arguments, QUERY, ScrubProgress, ScrubStatus, Scrubs};
 pub use task::run;
-
-// The names that release 0.5.0 has for these types.
-#[doc(hidden)]
-pub use self::{ScrubProgress as Running, ScrubStatus as Standing};

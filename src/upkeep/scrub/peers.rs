@@ -5,9 +5,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::verdict::MemberDigest;
-use crate::hashes::{self, Answer};
 use crate::network::{Network, QueryError};
-use kat_core::replica::Replica;
 use kat_core::store::Digest;
 use kat_proto::etcdserverpb::Member;
 use kat_proto::ids::{LogIndex, MemberId};
@@ -44,24 +42,15 @@ pub(super) fn member_name_or_id(member: &Member) -> String {
 }
 
 /// Polls a peer for its checksums at the scrub mark (the raft entry that started the scrub), for as
-/// long as the peer is still computing them. Falls back to HashKV if the peer does not scrub.
+/// long as the peer is still computing them.
 ///
 /// # Errors
 /// Fails with the reason if the peer sends no checksums.
 pub(super) async fn fetch_peer_digest(
     network: &dyn Network,
-    replica: &Replica,
     peer: &Member,
     mark: LogIndex,
-    revision: i64,
 ) -> Result<MemberDigest, String> {
-    let member_digest = |digest, scrubs| MemberDigest {
-        name: member_name_or_id(peer),
-        is_voter: !peer.is_learner,
-        digest,
-        scrubs,
-    };
-
     let clock = network.clock();
     let mut seen = clock.now();
     let mut pause = DIGEST_POLL_DELAY_MIN;
@@ -72,12 +61,14 @@ pub(super) async fn fetch_peer_digest(
             |json| serde_json::from_value(json).map_err(|why| QueryError::Failed(why.to_string()));
         let is_late = clock.now() - seen > PEER_ABSENCE_TIMEOUT;
         match response.and_then(parse) {
-            Ok(Response::Digest(digest)) => return Ok(member_digest(digest, true)),
+            Ok(Response::Digest(digest)) => {
+                let name = member_name_or_id(peer);
+                return Ok(MemberDigest { name, is_voter: !peer.is_learner, digest });
+            }
             Ok(Response::Missing) => return Err("it has no checksums for this scrub".to_owned()),
             // The peer is still computing, so the timeout restarts.
             Ok(Response::Pending) => seen = clock.now(),
             Ok(Response::Behind) if is_late => return Err("it is behind".to_owned()),
-            Err(QueryError::Unsupported) => break,
             Err(_) if is_late => return Err("it does not answer".to_owned()),
             Ok(Response::Behind) | Err(_) => {}
         }
@@ -85,18 +76,4 @@ pub(super) async fn fetch_peer_digest(
         clock.sleep(pause).await;
         pause = (pause * 2).min(DIGEST_POLL_DELAY_MAX);
     }
-
-    // The peer does not scrub, and may not have applied the revision yet.
-    let deadline = clock.now() + PEER_ABSENCE_TIMEOUT;
-
-    // An error counts as the answer only after the deadline.
-    let accept = |answer: Answer| (answer.is_ok() || deadline <= clock.now()).then_some(answer);
-    let hashed = hashes::ask(network, replica, peer, revision, accept).await?;
-    let digest = Digest {
-        revision,
-        compact_revision: hashed.compact_revision,
-        keys: hashed.hash,
-        ..Digest::default()
-    };
-    Ok(member_digest(digest, false))
 }

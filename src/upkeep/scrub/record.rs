@@ -49,13 +49,11 @@ pub enum FindingKind {
     Differs,
     /// The store differs from another member's store, and no majority agrees.
     Disputed,
-    /// A peer that does not run scrubs has keys that differ from the majority's.
-    PeerDiffers,
     /// Files were not read, or the keys were not hashed.
     Incomplete,
     /// A damaged segment of the raft log was deleted, because the store holds its entries.
     DroppedSegment,
-    /// A peer was left out of the comparison. Kinds of later releases count as this one.
+    /// A peer was left out of the comparison. Kinds of other releases count as this one.
     #[serde(other)]
     NotCompared,
 }
@@ -73,7 +71,6 @@ impl FindingKind {
             FindingKind::DamagedLog => "damaged log",
             FindingKind::Differs => "differs from the majority",
             FindingKind::Disputed => "stores differ",
-            FindingKind::PeerDiffers => "a peer differs",
             FindingKind::Incomplete => "incomplete",
             FindingKind::DroppedSegment => "dropped a damaged segment",
             FindingKind::NotCompared => "ok, not compared with all",

@@ -269,7 +269,7 @@ impl ScrubStatus {
     /// Returns the findings that need a repair or the operator.
     pub fn problems(&self) -> impl Iterator<Item = &Finding> {
         self.last.iter().flat_map(|last| &last.findings).filter(|finding| match finding.kind {
-            FindingKind::Disputed | FindingKind::PeerDiffers => true,
+            FindingKind::Disputed => true,
             kind => kind.is_damage() && self.is_damaged,
         })
     }

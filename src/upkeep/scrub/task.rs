@@ -209,7 +209,6 @@ impl ScrubTask<'_> {
         let replica = &self.state.replica;
         let begin = self.clock.now();
         let index = mark.index;
-        let revision = mark.revision();
         let mut peers = mark.members.clone();
         let voters = peers.iter().filter(|member| !member.is_learner).count();
         let own = replica.identity().member.0;
@@ -217,9 +216,7 @@ impl ScrubTask<'_> {
         peers.retain(|member| member.id != own);
 
         // `maybe_done` keeps each answer, so that both waits below can poll the same requests.
-        let ask = |peer| {
-            Box::pin(maybe_done(fetch_peer_digest(self.network, replica, peer, index, revision)))
-        };
+        let ask = |peer| Box::pin(maybe_done(fetch_peer_digest(self.network, peer, index)));
         let mut asked: Vec<_> = peers.iter().map(ask).collect();
         let digest = tokio::select! {
             biased;
@@ -241,18 +238,12 @@ impl ScrubTask<'_> {
 
         let mut witnesses = Vec::new();
         for (peer, mut witness) in peers.iter().zip(asked) {
-            // A peer that runs no scrubs sends only its HashKV, which depends on the compact
-            // revision.
             let why = match witness.as_mut().take_output() {
-                Some(Ok(theirs))
-                    if theirs.scrubs
-                        || theirs.digest.compact_revision == digest.compact_revision =>
-                {
+                Some(Ok(theirs)) => {
                     witnesses.push(theirs);
                     outcome.compared_with.push(member_name_or_id(peer));
                     continue;
                 }
-                Some(Ok(_)) => "a compaction came in between".to_owned(),
                 Some(Err(why)) => why,
                 None => "it has not finished in time".to_owned(),
             };
@@ -261,7 +252,7 @@ impl ScrubTask<'_> {
         }
 
         outcome.compared_with.sort();
-        let own = MemberDigest { name: "this member".to_owned(), is_voter, digest, scrubs: true };
+        let own = MemberDigest { name: "this member".to_owned(), is_voter, digest };
         judge_own_digest(&own, &witnesses, voters)
     }
 

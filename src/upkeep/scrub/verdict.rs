@@ -10,16 +10,13 @@ pub(super) struct MemberDigest {
     pub(super) name: String,
     pub(super) is_voter: bool,
     pub(super) digest: Digest,
-    /// Whether the member runs scrubs. If not, it has sent only the HashKV of its keys.
-    pub(super) scrubs: bool,
 }
 
 /// The result of comparing this member's checksums with its peers' checksums.
 #[derive(Debug, Default)]
 pub(super) struct ComparisonVerdict {
     pub(super) findings: Vec<Finding>,
-    /// Whether a majority of the voters agrees with this member's store, as far as they can
-    /// compare.
+    /// Whether a majority of the voters agrees with this member's store.
     pub(super) is_confirmed: bool,
 }
 
@@ -30,12 +27,12 @@ const PASSWORDS_LABEL: &str = "passwords";
 const CHECKSUM_LABELS: [&str; 5] = [KEYS_LABEL, "leases", "users", PASSWORDS_LABEL, "members"];
 
 impl MemberDigest {
-    /// Returns the member's checksum for each of [`CHECKSUM_LABELS`], or `None` where it sent none.
-    fn checksums(&self) -> [Option<(i64, i64, u32)>; CHECKSUM_LABELS.len()] {
+    /// Returns the member's checksum for each of [`CHECKSUM_LABELS`].
+    fn checksums(&self) -> [(i64, i64, u32); CHECKSUM_LABELS.len()] {
         let Digest { revision, compact_revision, keys, leases, users, passwords, members } =
             self.digest;
-        let sum = |sum| self.scrubs.then_some((0, 0, sum));
-        let keys = Some((revision, compact_revision, keys));
+        let sum = |sum| (0, 0, sum);
+        let keys = (revision, compact_revision, keys);
         [keys, sum(leases), sum(users), sum(passwords), sum(members)]
     }
 }
@@ -50,8 +47,7 @@ pub(super) fn judge_own_digest(
     let mut verdict = ComparisonVerdict::default();
     for (at, part) in CHECKSUM_LABELS.into_iter().enumerate() {
         let sum = |witness: &MemberDigest| witness.checksums()[at];
-        let all: Vec<_> =
-            peers.iter().chain([own]).filter(|member| sum(member).is_some()).collect();
+        let all: Vec<_> = peers.iter().chain([own]).collect();
         let votes = all.iter().filter(|member| member.is_voter).map(|voter| sum(voter));
         let majority = majority(votes, voters);
 
@@ -70,11 +66,8 @@ pub(super) fn judge_own_digest(
                 FindingKind::Differs
                     .into_finding(format!("its {part} differ from those of {names}"))
             }),
-            // A peer that runs scrubs reaches this verdict itself.
-            Some(right) => names(&|peer| !peer.scrubs && sum(peer) != right).map(|names| {
-                let text = format!("the {part} of {names} differ from those of the majority");
-                FindingKind::PeerDiffers.into_finding(text)
-            }),
+            // A peer that differs reaches that verdict itself.
+            Some(_) => None,
             // Each etcd 3.4 member salts passwords by itself, so their hashes may differ without
             // damage.
             None if part == PASSWORDS_LABEL => None,
@@ -99,7 +92,7 @@ mod tests {
     fn voter(name: &str, change: fn(&mut Digest)) -> MemberDigest {
         let mut digest = Digest::default();
         change(&mut digest);
-        MemberDigest { name: name.to_owned(), is_voter: true, digest, scrubs: true }
+        MemberDigest { name: name.to_owned(), is_voter: true, digest }
     }
 
     fn same(name: &str) -> MemberDigest {
@@ -147,18 +140,5 @@ mod tests {
         assert_eq!(check(&own, &[], 3), "");
         let salted = [voter("b", |it| it.passwords = 1), voter("c", |it| it.passwords = 2)];
         assert_eq!(check(&same("a"), &salted, 3), "confirmed");
-    }
-
-    #[test]
-    fn a_peer_that_does_not_scrub_counts_for_keys_only() {
-        let older = |name, change| MemberDigest { scrubs: false, ..voter(name, change) };
-        let peers = [older("b", |_| ()), older("c", |_| ())];
-        assert_eq!(check(&voter("a", |it| it.leases = 1), &peers, 3), "confirmed");
-        assert!(check(&voter("a", |it| it.keys = 1), &peers, 3).starts_with("Differs"));
-        let verdict = check(&same("a"), &[same("b"), older("c", |it| it.keys = 1)], 3);
-        assert_eq!(
-            verdict,
-            "PeerDiffers: the keys of c differ from those of the majority; confirmed"
-        );
     }
 }

@@ -181,7 +181,7 @@ fn a_suspect_leader_gives_way_to_an_intact_voter_and_a_repair_of_a_store_comes_f
     let intact = State::Serving;
     let damaged = State::Damaged;
     assert_eq!(check(true, [intact, damaged, intact]), Err(Denial::Suspect(Some(MemberId(2)))));
-    assert_eq!(check(true, [damaged, State::Older, intact]), Err(Denial::Suspect(None)));
+    assert_eq!(check(true, [damaged, State::Migrating, intact]), Err(Denial::Suspect(None)));
     assert_eq!(check(false, [damaged, State::Waiting, intact]), Ok(()));
     for turn in [State::Leaving, State::Fetching] {
         assert_eq!(check(false, [intact, turn, intact]), Err(Denial::Busy("member 3".to_owned())));

@@ -210,10 +210,6 @@ fn is_read_only_txn(txn: &pb::TxnRequest) -> bool {
     })
 }
 
-// The names that release 0.5.0 has for these types.
-#[doc(hidden)]
-pub use self::DecodedCall as Wish;
-
 #[cfg(test)]
 mod tests {
     use super::*;

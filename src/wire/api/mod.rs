@@ -65,10 +65,8 @@ pub use self::load::counts::{Address, Client, Counts, Latencies};
 pub use self::load::window::{Load, LoadEntry, LoadGrouping, LoadReport, TopWriter};
 pub use self::metrics::registry::Gauge;
 pub use self::options::{Feature, HttpOptions, Options, TokenKind, request_timeout};
-pub use self::proxy::{ProxyMemberList, Registry, serve_proxy_as};
-pub use self::proxy::{Upstream, serve_proxy};
+pub use self::proxy::{ProxyMemberList, Registry, Upstream, serve_proxy};
 pub use self::server::{Api, HostLink};
-#[doc(hidden)]
 pub use self::services::auth::{FORMAT_QUERY, PASSWORD_BYTES_MAX};
 pub use self::services::query::PUBLIC_STATUS_QUERY;
 pub use self::tokens::jwt::Jwt;
@@ -85,10 +83,3 @@ pub use crate::net::version::Version;
 pub use crate::transport::{Exclusion, MemberList, Transport, TransportOptions, Versions};
 // The name of `AgentClient` in release fe73450.
 pub use crate::net::agent_client::AgentClient as PageClient;
-
-// The names that release 0.5.0 has for these types.
-#[doc(hidden)]
-pub use self::{
-    AllowList as Names, BrowserAccess as Access, HttpOptions as Web, LoadGrouping as By,
-    ProxyMemberList as Advertised, TopWriter as Writer,
-};

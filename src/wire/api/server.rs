@@ -54,7 +54,6 @@ impl Api {
 
     /// Registers the handler of the peer query with which other members ask for open `Lock` and
     /// `Campaign` calls.
-    #[doc(hidden)]
     pub fn register_queries(&self) {
         let member = &self.shared.services.member;
         member.contenders.register_query_handler(&member.peers);
@@ -95,7 +94,6 @@ impl Api {
 
     /// Waits, for a limited time, until the `Lock` and `Campaign` calls that a stop has failed have
     /// deleted their keys. Without a raft leader, they cannot.
-    #[doc(hidden)]
     pub async fn await_lock_clean_ups(&self) {
         let member = &self.shared.services.member;
         if member.replica.status().leader.is_some() {
@@ -104,7 +102,6 @@ impl Api {
     }
 
     /// Makes the member's readiness depend on the TLS files that its client listeners share.
-    #[doc(hidden)]
     pub fn require_usable_tls(&self, listeners: &[Listener]) {
         if let Some(tls) = listeners.iter().find_map(|listener| listener.config.tls.as_ref()) {
             self.shared.services.member.client_tls.get_or_init(|| tls.clone());
@@ -142,7 +139,6 @@ impl Api {
 
     /// Makes `MemberList` return only plaintext URLs to clients without TLS, with `url` for this
     /// member. A node's other URLs need a certificate, and many clients switch to the listed URLs.
-    #[doc(hidden)]
     pub fn list_to_plaintext_clients(&self, url: String) {
         self.shared.services.member.plaintext_url.get_or_init(|| url);
     }
@@ -151,13 +147,11 @@ impl Api {
     ///
     /// # Errors
     /// Fails with `Unavailable` if another attempt may succeed, and with another code otherwise.
-    #[doc(hidden)]
     pub fn require_root_password(&self, password: String) -> BoxFuture<'_, Result<(), Status>> {
         Box::pin(root::ensure_root_password(&self.shared.services.member, password))
     }
 
     /// Returns the load statistics of the calls that this member has served in the last minute.
-    #[doc(hidden)]
     pub fn load(&self) -> Arc<Load> {
         Arc::clone(&self.shared.services.load)
     }
@@ -167,26 +161,22 @@ impl Api {
     ///
     /// `read` must not wait for a disk. It is dropped with the API, so it may own the replica and
     /// the transport. It must not own the `Api`, which would keep the store open for ever.
-    #[doc(hidden)]
     pub fn add_gauges(&self, read: impl Fn() -> Vec<Gauge> + Send + Sync + 'static) {
         self.shared.services.member.metrics.sources.write().push(Box::new(read));
     }
 
     /// Whether the connection limit is reached, so that new clients have to wait.
-    #[doc(hidden)]
     pub fn is_at_connection_limit(&self) -> bool {
         self.connections.free_slots() == 0
     }
 
     /// Returns the client certificates that are in use.
-    #[doc(hidden)]
     pub fn client_certificates(&self) -> Vec<ClientCertificate> {
         self.shared.services.certificates.in_use(Instant::now())
     }
 
     /// Returns the latency histograms of ranges and of writes, in that order. Each bucket is an
     /// upper bound in seconds with a cumulative count.
-    #[doc(hidden)]
     pub fn call_times(&self) -> [Vec<(f64, u64)>; 2] {
         let calls = &self.shared.services.member.metrics.calls;
         [

@@ -37,7 +37,3 @@ impl<F: FnMut(Bytes) -> io::Result<()>> Write for ChunkedWriter<F> {
         if self.chunk.is_empty() { Ok(()) } else { (self.send)(self.chunk.split().freeze()) }
     }
 }
-
-// The names that release 0.5.0 has for these types.
-#[doc(hidden)]
-pub use self::ChunkedWriter as Chunked;

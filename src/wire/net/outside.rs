@@ -351,7 +351,3 @@ impl Filter for IoActivity {
 
 #[cfg(test)]
 mod tests;
-
-// The names that release 0.5.0 has for these types.
-#[doc(hidden)]
-pub use self::ExternalClient as Outside;

@@ -16,6 +16,32 @@ pub(crate) fn has_kat_version_header(headers: &HeaderMap) -> bool {
     headers.contains_key(KAT_VERSION_HEADER)
 }
 
+/// The major and minor number of the oldest release of kat that can share a cluster with this one.
+const OLDEST_PEER_RELEASE: (u64, u64) = (0, 7);
+
+/// Parses the major and minor numbers of a version.
+pub(crate) fn parse_major_minor(text: &str) -> Option<(u64, u64)> {
+    let mut numbers = text.split('.').map(|number| number.parse::<u64>().ok());
+    Some((numbers.next()??, numbers.next()??))
+}
+
+/// Fails if a peer's request or response names a release of kat that is too old for this one. The
+/// error has the upgrade step, and suits the logs of both members.
+pub(crate) fn check_kat_release(headers: &HeaderMap) -> Result<(), String> {
+    let theirs = headers.get(KAT_VERSION_HEADER).and_then(|value| value.to_str().ok());
+    let Some((major, minor)) = theirs.and_then(parse_major_minor) else { return Ok(()) };
+    if OLDEST_PEER_RELEASE <= (major, minor) {
+        return Ok(());
+    }
+
+    let own = env!("CARGO_PKG_VERSION");
+    let (oldest_major, oldest_minor) = OLDEST_PEER_RELEASE;
+    Err(format!(
+        "kat {major}.{minor}.0 cannot be in a cluster with kat {own}: first upgrade the members of \
+         {major}.{minor}.0 to {oldest_major}.{oldest_minor}.0"
+    ))
+}
+
 /// The version of a cluster or of a server, without its patch number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Version {

@@ -8,7 +8,6 @@
 //! |---|---|---|---|
 //! | kat | all | all | all but passwords, which etcd 3.4 salts on each member |
 //! | stock etcd | all | a sample of this member's | the auth revision, from `/metrics` |
-//! | kat 0.2.0 | all | none | none |
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -199,7 +198,6 @@ impl Transport {
     ///
     /// # Errors
     /// Fails if the other member does not answer, or is not known to have applied the same entries.
-    #[doc(hidden)]
     pub async fn compare_state(&self, other: &Member) -> Result<Option<Difference>, Status> {
         let local = self.local_member().map_err(|PeerError(_, why)| Status::unavailable(why))?;
         let replica = &local.replica;
@@ -221,7 +219,7 @@ impl Transport {
                 let leases = sample_lease_ids(&before, &lasting, applied);
                 self.fetch_etcd_summary(replica, other, applied, leases).await?
             } else {
-                self.fetch_kat_summary(other, applied, &before).await?
+                self.fetch_kat_summary(other, &before).await?
             };
 
             let after = StateSummary::read_linearizable(replica).await?;
@@ -238,7 +236,6 @@ impl Transport {
 
     /// Sets the gauge `kat_migration_differing_members`: the number of members whose member list,
     /// leases or users differ from this member's.
-    #[doc(hidden)]
     pub fn set_differing_members(&self, count: usize) {
         if let Ok(local) = self.local_member() {
             local.metrics.migration.differing_members.set(count.try_into().unwrap_or(i64::MAX));
@@ -249,22 +246,11 @@ impl Transport {
     async fn fetch_kat_summary(
         &self,
         other: &Member,
-        applied: LogIndex,
         own: &StateSummary,
     ) -> Result<PeerStateSummary, Status> {
         let answer = self
             .post_as_member(MemberId(other.id), STATE_SUMMARY_PATH, SUMMARY_REQUEST_TIMEOUT)
             .await?;
-
-        // kat 0.2.0 lacks the route, and can report only its member list.
-        if answer.status == StatusCode::NOT_FOUND {
-            sleep(FOLLOWER_APPLY_WAIT).await;
-            let list = self.members(&other.peer_ur_ls).await?;
-            if list.applied < applied {
-                return Err(not_caught_up_error());
-            }
-            return Ok(PeerStateSummary { members: list.members, ..PeerStateSummary::default() });
-        }
 
         if answer.status != StatusCode::OK {
             return Err(Status::unavailable(answer.body_text()));

@@ -30,6 +30,7 @@ use crate::net::client::{BufferedResponse, LONG_RESPONSE_BYTES_MAX, request_buil
 use crate::net::connector::{host_and_port, page};
 use crate::net::resolver;
 use crate::net::respond::JSON_CONTENT_TYPE;
+use crate::net::version::check_kat_release;
 use kat_core::refusals;
 use kat_core::store::MIGRATED_FORMAT;
 use kat_proto::etcdserverpb as pb;
@@ -213,8 +214,7 @@ impl Transport {
     /// member runs kat or stock etcd.
     ///
     /// # Errors
-    /// Fails if no URL responds.
-    #[doc(hidden)]
+    /// Fails if no URL responds, and with `OutOfRange` if the member's release of kat is too old.
     pub async fn members_and_program(
         &self,
         urls: &[String],
@@ -222,6 +222,7 @@ impl Transport {
         // A member that joins asks only once, so a slow name server must not use up the timeout.
         join_all(urls.iter().map(|url| pre_resolve_host(url))).await;
         let answer = self.get_from_any_url(urls, "/members").await?;
+        check_kat_release(&answer.headers).map_err(Status::out_of_range)?;
         let program = Program::from(self.version(urls).await?);
         let PeerIdentity { cluster, members, applied, .. } =
             parse_peer_identity(&answer).map_err(|why| invalid_response_error(&why))?;

@@ -77,7 +77,6 @@ impl Transport {
     }
 
     /// Asks another kat member whether it can still go back to etcd; `None` if it does not answer.
-    #[doc(hidden)]
     pub async fn is_way_back_open(&self, id: MemberId) -> Option<bool> {
         let answer = timeout(
             ROLLBACK_STATUS_TIMEOUT,
@@ -146,7 +145,6 @@ impl Transport {
     }
 
     /// Checks that all other members run kat and have this member's data, and returns them.
-    #[doc(hidden)]
     pub async fn check_ready_to_finish(&self) -> Result<Vec<Member>, Status> {
         let local = self.local_member().map_err(|PeerError(_, why)| Status::unavailable(why))?;
         let others = self.check_all_run_kat(&local).await?;

@@ -5,7 +5,7 @@
 
 use http::header::{HeaderMap, HeaderName, HeaderValue};
 
-use crate::net::version::{ETCD_VERSION, KAT_VERSION_HEADER};
+use crate::net::version::{ETCD_VERSION, KAT_VERSION_HEADER, parse_major_minor};
 use kat_proto::ids::{ClusterId, LogIndex, MemberId, Term};
 
 /// The header with the sender's cluster ID.
@@ -158,12 +158,6 @@ pub(super) fn header_text<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Opti
 /// Parses a hexadecimal member ID; `None` if it is malformed or zero.
 pub(super) fn parse_member_id(text: &str) -> Option<MemberId> {
     u64::from_str_radix(text, 16).ok().filter(|id| *id != 0).map(MemberId)
-}
-
-/// Parses the major and minor numbers of a version.
-fn parse_major_minor(text: &str) -> Option<(u64, u64)> {
-    let mut numbers = text.split('.').map(|number| number.parse::<u64>().ok());
-    Some((numbers.next()??, numbers.next()??))
 }
 
 #[cfg(test)]

@@ -13,12 +13,13 @@ use super::activity::PeerActivity;
 use super::codec::{RaftStreamDecoder, RaftStreamKind};
 use super::identity;
 use super::input::BodyReader;
-use super::known::{Exclusion, PeerRecord, peer_runs_kat};
+use super::known::{Exclusion, PeerRecord};
 use super::local::LocalMember;
 use super::outgoing::PEER_IDLE_TIMEOUT;
 use super::refused::UNKNOWN_SENDER_MESSAGE;
 use super::stock;
 use super::urls::PeerUrls;
+use crate::net::version::{check_kat_release, has_kat_version_header};
 use kat_proto::ids::MemberId;
 
 /// The pause before a stream is opened again, as in etcd.
@@ -160,7 +161,8 @@ async fn open_raft_stream(
             from.known.mark_as_stock_etcd(stock::release_from_headers(headers));
         }
         checked
-    } else if peer_runs_kat(&local.client, headers, url).await {
+    } else if has_kat_version_header(headers) {
+        check_kat_release(headers).map_err(|why| io::Error::other(format!("{url}: {why}")))?;
         let process = identity::process_if_sent_by(headers, from.id);
         // The peer's data must have the same origin (history) as this member's.
         let compared = local.differing.check_response(&local.replica, from.id, headers);

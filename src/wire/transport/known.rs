@@ -25,15 +25,14 @@
 use std::time::Duration;
 
 use axum::body::Body;
-use http::{HeaderMap, Method};
+use http::Method;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
 
 use super::identity::{self, ProcessIdentity};
 use super::local::LocalMember;
 use super::urls::PeerUrls;
-use crate::net::client::{Client, request_builder};
+use crate::net::client::request_builder;
 use kat_core::replica::{GENESIS, Status};
 use kat_core::store::stock::Release;
 use kat_proto::ids::{LogIndex, MemberId, Term};
@@ -185,7 +184,7 @@ impl PeerRecord {
 
     /// Records `process` as the process that runs the peer. Fails with `Outdated` if its log lacks
     /// votes or entries that the peer has acknowledged, or is empty although the peer has served
-    /// clients (`has_served`). Older kat versions send no `process`, and are not checked.
+    /// clients (`has_served`). Without a `process`, nothing is checked.
     pub(super) fn accept_process(
         &self,
         process: Option<ProcessIdentity>,
@@ -203,22 +202,6 @@ impl PeerRecord {
         self.mark_as_kat();
         Ok(())
     }
-}
-
-/// Whether the sender of these headers runs kat, and not stock etcd. Older versions of kat send no
-/// version header, so during an upgrade `/version` at the peer URL decides.
-pub(super) async fn peer_runs_kat(client: &Client, headers: &HeaderMap, url: &str) -> bool {
-    if crate::net::version::has_kat_version_header(headers) {
-        return true;
-    }
-
-    let head = request_builder(Method::GET);
-    let answer = client
-        .send_and_read_short(url, "/version", head, Body::empty(), PEER_URL_PROBE_TIMEOUT)
-        .await;
-    let versions =
-        answer.ok().and_then(|answer| serde_json::from_slice::<Value>(&answer.body).ok());
-    versions.is_some_and(|versions| versions["katformat"].is_u64())
 }
 
 /// Checks that a request in the name of member `id` comes from that member's real process, and not

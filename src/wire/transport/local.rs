@@ -51,8 +51,6 @@ pub(super) struct LocalMember {
     pub(super) bodies: Semaphore,
     /// Allows one HashKV of the store at a time.
     pub(super) hashes: Semaphore,
-    /// Limits the concurrent `/version` requests that check whether an unknown sender runs kat.
-    pub(super) lookups: Semaphore,
 }
 
 /// The reasons for rejecting a raft message, in etcd's words.

@@ -84,7 +84,3 @@ pub use self::stock::{Program, check_stock_version};
 pub use self::transport::{Transport, TransportOptions};
 pub(crate) use self::version_route::build_version_response as version_response;
 pub use kat_upkeep::QueryError;
-
-// The names that release 0.5.0 has for these types.
-#[doc(hidden)]
-pub use self::{MemberAnswer as Answered, QueryError as Unanswered};

@@ -45,11 +45,7 @@ pub(super) async fn require_membership_proof(
         return Ok(next.run(request).await);
     }
 
-    let why = if headers.contains_key(MEMBER_SECRET_HEADER) {
-        "it cannot confirm the caller as a member at the caller's peer URL"
-    } else {
-        "it cannot confirm the caller as a member; if that runs 0.3.0 or older, upgrade it"
-    };
+    let why = "it cannot confirm the caller as a member at the caller's peer URL";
     Err(PeerError::new(StatusCode::FORBIDDEN, why))
 }
 
@@ -66,7 +62,6 @@ impl Transport {
 
     /// Whether a request comes from a cluster member: the secret in its headers must match the hash
     /// that the claimed member publishes at its peer URL.
-    #[doc(hidden)]
     pub async fn is_from_member(&self, headers: &HeaderMap) -> bool {
         let Some(claim) = header_text(headers, &MEMBER_SECRET_HEADER) else { return false };
         let Some((id, secret)) = claim.split_once(' ') else { return false };

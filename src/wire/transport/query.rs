@@ -50,7 +50,6 @@ impl Transport {
     /// # Errors
     /// Fails with `Unimplemented` if the member does not know the query, with `Unavailable` if it
     /// does not answer within the timeout `limit`, or with the error of the query's handler.
-    #[doc(hidden)]
     pub async fn query<Q: Serialize, A: DeserializeOwned>(
         &self,
         to: MemberId,
@@ -67,7 +66,6 @@ impl Transport {
 
     /// Sends a query to all members concurrently, including this member. The answers are sorted by
     /// member name.
-    #[doc(hidden)]
     pub async fn query_all<Q: Serialize, A: DeserializeOwned>(
         &self,
         name: &str,

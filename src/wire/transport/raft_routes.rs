@@ -20,6 +20,7 @@ use super::refused::{PeerError, UNKNOWN_SENDER_MESSAGE};
 use super::stock;
 use super::transport::{Transport, UNKNOWN_SENDER_LABEL};
 use crate::net::respond::{JSON_CONTENT_TYPE, respond};
+use crate::net::version::{check_kat_release, has_kat_version_header};
 use kat_core::replica::held_by_sender;
 use kat_proto::ids::{ClusterId, LogIndex, MemberId};
 use kat_proto::kat::peer::{Message, MessageType, Snapshot};
@@ -59,13 +60,17 @@ pub(super) async fn admit_peer_request(
         return PeerError::new(StatusCode::SERVICE_UNAVAILABLE, "not ready").into_response();
     }
 
+    if let Err(why) = check_kat_release(&headers) {
+        let refused = PeerError(StatusCode::PRECONDITION_FAILED, why.into());
+        local.refusals.log_rejection(&refused, &headers);
+        return refused.into_response();
+    }
+
     let is_stock = local.is_from_stock_etcd(&headers);
     let checked =
         match identity::check_cluster_and_version(&headers, local.replica.identity().cluster) {
             Ok(()) if is_stock => stock::check_version_header(&headers),
-            Ok(()) if !transport.sender_runs_kat(&local, &headers).await => {
-                Err(identity::VERSION_MISMATCH_MESSAGE)
-            }
+            Ok(()) if !has_kat_version_header(&headers) => Err(identity::VERSION_MISMATCH_MESSAGE),
             Ok(()) => history::check_request_history(&local.replica, &headers).await,
             refused => refused,
         };

@@ -30,7 +30,6 @@ const CONTACT_REQUEST_TIMEOUT: Duration = Duration::from_secs(8);
 
 impl Transport {
     /// Returns the URLs at which this member dials a peer; empty if the peer is not a member.
-    #[doc(hidden)]
     pub fn dialled_urls(&self, member: MemberId) -> Vec<String> {
         self.peer_urls(member).unwrap_or_default()
     }
@@ -40,7 +39,6 @@ impl Transport {
     ///
     /// # Errors
     /// Fails if no member of this cluster answers at the URL.
-    #[doc(hidden)]
     pub async fn contact(
         &self,
         url: &str,
@@ -69,7 +67,6 @@ impl Transport {
     /// Dials `member` at `urls` from now on, if it answers there and no longer at its old URLs. The
     /// override lasts until its URLs in the member list change. Returns whether the member is
     /// reachable at the old or the new URLs; `None` if it is not in the member list.
-    #[doc(hidden)]
     pub async fn relocate(&self, member: MemberId, urls: &[String]) -> Option<bool> {
         let dialled = self.shared_peer_urls(member)?;
         let old = dialled.all();

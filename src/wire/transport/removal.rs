@@ -23,7 +23,6 @@ const HISTORY_CHECK_EVERY: Duration = Duration::from_secs(1);
 impl Transport {
     /// Waits until so many voters have a conflicting history fingerprint (origin of their data)
     /// that this member cannot reach a quorum, and returns a description of the conflict.
-    #[doc(hidden)]
     pub async fn diverged(&self) -> String {
         loop {
             let local = self.local_member().ok();

@@ -64,7 +64,6 @@ type RepairRouteState = State<(Transport, Replica)>;
 
 impl Transport {
     /// Returns the peer routes that serve a running member's repair state and its store.
-    #[doc(hidden)]
     pub fn repair_routes(&self, replica: &Replica) -> Router {
         let announce =
             async |State((own, replica)): RepairRouteState| Json(states::announce(&own, &replica));

@@ -74,7 +74,6 @@ impl Transport {
     ///
     /// # Errors
     /// Fails if the cluster cannot commit a membership change now.
-    #[doc(hidden)]
     pub async fn correct_roles(&self) -> Result<(), Status> {
         let Some(replica) = self.replica_if_migrating() else { return Ok(()) };
         let mut lists = self.fetch_etcd_member_lists(&replica).await?;

@@ -19,13 +19,14 @@ use super::refused::UNDER_REPAIR_MESSAGE;
 use super::transport::Transport;
 use super::{history, members};
 use crate::net::client::{BufferedResponse, LONG_RESPONSE_BYTES_MAX, request_builder};
-use crate::net::version::KAT_VERSION_HEADER;
+use crate::net::version::check_kat_release;
 use kat_core::replica::Identity;
 use kat_proto::ids::{ClusterId, LogIndex};
 use kat_upkeep::PeerIdentity;
 
 /// Parses a `/members` response into the responding member's identity and member list. Fails with
-/// `ResourceBusy` if the member is starting, stopping or being repaired.
+/// `ResourceBusy` if the member is starting, stopping or being repaired. Also fails for a release
+/// that is too old for this one.
 pub(super) fn parse_peer_identity(
     BufferedResponse { status, headers, body }: &BufferedResponse,
 ) -> io::Result<PeerIdentity> {
@@ -41,12 +42,13 @@ pub(super) fn parse_peer_identity(
         return Err(io::Error::new(io::ErrorKind::Unsupported, text));
     };
 
+    check_kat_release(headers).map_err(io::Error::other)?;
+
     let applied = header_text(headers, &APPLIED_INDEX_HEADER).and_then(|index| index.parse().ok());
     Ok(PeerIdentity {
         cluster: ClusterId(cluster.0),
         member: id(SENDER_ID_HEADER),
         applied: LogIndex(applied.unwrap_or_default()),
-        release: header_text(headers, &KAT_VERSION_HEADER).map(str::to_owned),
         history: history::parse_history_header(headers),
         members: if status.is_success() { members::decode(body)? } else { Vec::new() },
     })
@@ -56,7 +58,6 @@ impl Transport {
     /// Whether the member at `url` reports that this member (`own`) was removed and its certificate
     /// revoked. A member that is replacing itself after data loss is removed too, but keeps its
     /// certificate, so it gets false.
-    #[doc(hidden)]
     pub async fn is_expelled_at(&self, url: &str, own: Identity, limit: Duration) -> bool {
         let head = request_builder(Method::GET)
             .header(SENDER_ID_HEADER, identity::hex_header_value(own.member.0));
@@ -74,7 +75,6 @@ impl Transport {
     ///
     /// # Errors
     /// Fails if no response arrives within the timeout `limit`, or if it has another error status.
-    #[doc(hidden)]
     pub async fn read_route(
         &self,
         url: &str,
@@ -89,7 +89,6 @@ impl Transport {
     ///
     /// # Errors
     /// Fails if no response arrives within the timeout `limit`, or if it has another error status.
-    #[doc(hidden)]
     pub async fn read_route_as_member(
         &self,
         url: &str,

@@ -56,10 +56,6 @@ const UNLISTED_SENDERS_MAX: usize = 8;
 /// The most large POSTed raft messages that are read concurrently; further requests wait.
 const CONCURRENT_LARGE_POSTS_MAX: usize = 16;
 
-/// The most concurrent checks of whether an unknown sender runs kat. Further senders are rejected,
-/// and retry.
-pub(super) const CONCURRENT_VERSION_CHECKS_MAX: usize = 16;
-
 /// The metric label for senders that are not in the member list.
 pub(super) const UNKNOWN_SENDER_LABEL: &str = "unknown";
 
@@ -187,7 +183,6 @@ impl Transport {
             arrivals: IncomingSnapshots::new(),
             bodies: Semaphore::new(CONCURRENT_LARGE_POSTS_MAX),
             hashes: Semaphore::new(1),
-            lookups: Semaphore::new(CONCURRENT_VERSION_CHECKS_MAX),
         });
 
         let members = AttachedPeers {
@@ -277,26 +272,6 @@ impl Transport {
         })
     }
 
-    /// Whether the sender of a request runs kat, and not stock etcd.
-    pub(super) async fn sender_runs_kat(&self, local: &LocalMember, headers: &HeaderMap) -> bool {
-        if let Some(ListedSender { known, urls, .. }) = self.listed_sender(headers) {
-            // A learner with an empty store does not know its own URLs.
-            let url = urls.current_url().unwrap_or_default();
-            return known.is_kat() || known::peer_runs_kat(&local.client, headers, &url).await;
-        }
-
-        if crate::net::version::has_kat_version_header(headers) {
-            return true;
-        }
-
-        // The sender is unknown, and can name any URL, so the number of requests that it causes
-        // is limited.
-        let Ok(_place) = local.lookups.try_acquire() else { return false };
-        let url =
-            identity::sender_id_and_urls(headers).and_then(|(_, urls)| urls.into_iter().next());
-        known::peer_runs_kat(&local.client, headers, &url.unwrap_or_default()).await
-    }
-
     /// Checks that a request in a member's name comes from that member's real process, and not from
     /// one with a copied or outdated data directory. Senders outside the member list pass.
     pub(super) async fn check_sender_process(
@@ -375,7 +350,6 @@ impl Transport {
     }
 
     /// Cancels all peer connections and releases the replica, without waiting for the tasks to end.
-    #[doc(hidden)]
     pub fn detach(&self) {
         self.shared.tasks.stop.cancel();
         self.shared.tasks.running.close();
@@ -475,13 +449,11 @@ impl Transport {
 
     /// Replaces the connections that this member has opened, so that both sides present and verify
     /// their current certificates. No message is lost.
-    #[doc(hidden)]
     pub async fn reconnect(&self) {
         tokio::time::timeout(RECONNECT_TIMEOUT, self.shared.client.reconnect()).await.ok();
     }
 
     /// Returns the registry of handlers for administrative queries, such as `status`.
-    #[doc(hidden)]
     pub fn queries(&self) -> &Queries {
         &self.shared.queries
     }
@@ -497,7 +469,6 @@ impl Transport {
     }
 
     /// Returns the state that this process announces to its peers for repairs and replacements.
-    #[doc(hidden)]
     pub fn beacon(&self) -> &Arc<Beacon> {
         &self.shared.beacon
     }
@@ -527,7 +498,6 @@ impl Transport {
     }
 
     /// Whether a member ran stock etcd when it last answered.
-    #[doc(hidden)]
     pub fn runs_stock(&self, member: MemberId) -> bool {
         self.with_peer(member, |peer| peer.known.is_stock_etcd()).unwrap_or(false)
     }
@@ -557,7 +527,6 @@ impl Transport {
     }
 
     /// Returns the oldest etcd release among the connected stock etcd members; `None` without any.
-    #[doc(hidden)]
     pub fn oldest_stock_release(&self) -> Option<kat_core::store::stock::Release> {
         let members = self.shared.members.read();
         let peers = members.as_ref()?.peers.values();
@@ -566,7 +535,6 @@ impl Transport {
     }
 
     /// Whether all other members ran kat when they last answered.
-    #[doc(hidden)]
     pub fn all_run_kat(&self) -> bool {
         let members = self.shared.members.read();
         members
@@ -576,7 +544,6 @@ impl Transport {
 
     /// Raises the gauge `kat_migration_equal_revision`: the last revision at which all members had
     /// the same HashKV.
-    #[doc(hidden)]
     pub fn set_equal_revision(&self, revision: i64) {
         let gauge = &self.shared.metrics.migration.equal_revision;
         gauge.set(revision.max(gauge.get()));

@@ -3,7 +3,9 @@
 //! After an unanswered request it continues with a new role. `checkers/agreement.rs` compares all
 //! roles between the members. Authentication is off: `tests/wire/guarantees/` checks the accesses.
 
-use kat_core::store::{AccountChange, Denied, GRANTS_FORMAT, Reader, Rejection, Reply, Request};
+use kat_core::store::{
+    AccountChange, AuthRejection, GRANTS_FORMAT, Reader, Rejection, Reply, Request,
+};
 use kat_proto::authpb::Permission;
 use kat_proto::etcdserverpb as pb;
 use kat_proto::kat::log::Accounts;
@@ -77,7 +79,8 @@ impl Auditor for RoleAuditor {
             Sent::Grant(..) if GRANTS_FORMAT <= store.format() => return Ok(()),
             Sent::Grant(given, _) => grant_as_etcd(&mut self.model, given.clone()),
             Sent::Revoke(taken) => {
-                refusal = (!self.model.revoke(taken)).then(|| Denied::PermissionNotGranted.into());
+                refusal =
+                    (!self.model.revoke(taken)).then(|| AuthRejection::PermissionNotGranted.into());
             }
         }
         if answer.as_ref().err() != refusal.as_ref() {

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use kat_core::consensus::Committed;
+use kat_core::consensus::CommittedEntry;
 use kat_core::replica::Status;
 use kat_core::store::Reader;
 use kat_core::store::stock::is_etcd_entry;
@@ -20,7 +20,7 @@ const FORMAT_AFTER_0_5_0: u32 = 5;
 #[derive(Default)]
 pub struct Agreement {
     leaders: BTreeMap<u64, MemberId>,
-    entries: BTreeMap<LogIndex, Committed>,
+    entries: BTreeMap<LogIndex, CommittedEntry>,
     states: BTreeMap<LogIndex, String>,
     /// The last index after which a store had a storage format of release 0.5.0.
     last_of_old_format: LogIndex,
@@ -41,7 +41,7 @@ impl Agreement {
     }
 
     /// A member says what was committed.
-    pub fn on_committed(&mut self, member: MemberId, entry: &Committed) -> Result<(), String> {
+    pub fn on_committed(&mut self, member: MemberId, entry: &CommittedEntry) -> Result<(), String> {
         let held = self.entries.entry(entry.index).or_insert_with(|| entry.clone());
         if held == entry {
             return Ok(());

@@ -13,7 +13,7 @@ use futures::FutureExt as _;
 use futures::channel::{mpsc, oneshot};
 use futures::future::{BoxFuture, pending};
 use kat_core::replica::repair::{FetchedStore, import};
-use kat_core::replica::{Engines, Replica, Unusable};
+use kat_core::replica::{Engines, Replica, UnusableMember};
 use kat_proto::etcdserverpb::{HashKvResponse, Member, ResponseHeader};
 use kat_proto::ids::{ClusterId, LogIndex, MemberId};
 use kat_upkeep::messages::{Call, FetchRequest};
@@ -157,7 +157,6 @@ impl Network for Port {
                 cluster: replica.identity().cluster,
                 member: Some(replica.identity().member),
                 applied: replica.reader().applied(),
-                release: None,
                 history: replica.history(),
                 members: replica.reader().members(),
             })
@@ -215,7 +214,7 @@ impl Network for Port {
         url: &str,
         fetch: FetchRequest,
         into: Engines,
-    ) -> io::Result<Result<FetchedStore, Unusable>> {
+    ) -> io::Result<Result<FetchedStore, UnusableMember>> {
         let serve = move |port: Arc<Port>| async move {
             let (replica, url) = (port.replica()?, port.url_of(MemberId(fetch.member)));
             let turn = states::admit(&*port, replica, &fetch, url.as_slice()).await;

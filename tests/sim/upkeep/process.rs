@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures::channel::mpsc;
 use futures::future::{BoxFuture, join_all};
 use futures::{FutureExt as _, StreamExt as _};
-use kat_core::replica::{self, History, Options, Parts, Replica};
+use kat_core::replica::{self, History, MemberParts, Options, Replica};
 use kat_core::store::{Caller, Request};
 use kat_proto::ids::MemberId;
 use kat_proto::kat::log::MemberAttributes;
@@ -39,7 +39,7 @@ pub struct Process {
 /// A step in the life of a process, on which the world has to act.
 pub enum Stage {
     /// Its member is open.
-    Opened(Box<Parts>),
+    Opened(Box<MemberParts>),
     /// Its start has failed.
     Refused(Report),
     /// Its member has to stop.
@@ -54,7 +54,7 @@ impl Wake for Woken {
     }
 }
 
-struct Opened(Box<Parts>);
+struct Opened(Box<MemberParts>);
 
 impl AsRef<Replica> for Opened {
     fn as_ref(&self) -> &Replica {

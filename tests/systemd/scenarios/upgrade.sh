@@ -18,9 +18,9 @@ on 'node-a node-c' 'cmp edited /etc/kat/cluster.kat'
 on node-b 'grep etcdClientPort /etc/kat/cluster.kat'
 survives_reboot $NODES
 
-follow_block operations.md 'Upgrade and roll back' 3 node-c
+follow_block ../CHANGELOG.md 'Roll back to 0.7.0' 1 node-c
 survives_reboot $NODES
-follow_block operations.md 'Upgrade and roll back' 3 'node-a node-b'
+follow_block ../CHANGELOG.md 'Roll back to 0.7.0' 1 'node-a node-b'
 on "$NODES" "$(runs_installed_program kat-agent)"
 on 'node-a node-c' 'cmp edited /etc/kat/cluster.kat'
 survives_reboot $NODES

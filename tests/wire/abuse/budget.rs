@@ -6,7 +6,7 @@ use base64::engine::general_purpose::STANDARD;
 use futures::future::join_all;
 use h2::RecvStream;
 use http::HeaderMap;
-use kat::proto::etcdserverpb::auth_client::AuthClient;
+use kat_proto::etcdserverpb::auth_client::AuthClient;
 use pb::lease_client::LeaseClient;
 use pb::range_request::{SortOrder, SortTarget};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};

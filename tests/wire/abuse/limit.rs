@@ -5,8 +5,8 @@ use std::process::Command;
 
 use bytes::Bytes;
 use futures::future::{join_all, select_all};
-use kat::proto::etcdserverpb as pb;
-use kat::proto::etcdserverpb::kv_client::KvClient;
+use kat_proto::etcdserverpb as pb;
+use kat_proto::etcdserverpb::kv_client::KvClient;
 use pb::compare::{CompareResult, CompareTarget, TargetUnion};
 use pb::range_request::{SortOrder, SortTarget};
 use pb::request_op::Request as Op;

@@ -8,7 +8,7 @@ use base64::Engine as _;
 use bytes::Bytes;
 use etcd_client::{DeleteOptions, PutOptions, Txn, TxnOp, WatchOptions};
 use futures::future::join_all;
-use kat::proto::etcdserverpb as pb;
+use kat_proto::etcdserverpb as pb;
 use pb::request_op::Request as Op;
 use pb::watch_request::RequestUnion::CreateRequest;
 use tokio::io::AsyncWriteExt as _;

@@ -6,7 +6,7 @@ use std::net::TcpStream;
 use std::thread;
 use std::time::Duration;
 
-use kat::proto::etcdserverpb as pb;
+use kat_proto::etcdserverpb as pb;
 
 use super::limit::limited;
 use super::{MIB, PREFACE, TIMEOUT, fill, framed, proxy};

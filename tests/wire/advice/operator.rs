@@ -21,8 +21,16 @@ const VALUE_BYTES: usize = 256 << 10;
 /// The keys that the operator never deletes.
 const NEEDED_KEYS: usize = 8;
 /// The files of a running member beside its store. Each has a bounded size.
-const OWN_FILES: [&str; 7] =
-    ["log", "lock", "snap/.touch", "peers.json", "repairs.json", "scrub.json", "revision-times"];
+const OWN_FILES: [&str; 8] = [
+    "log",
+    "wal",
+    "lock",
+    "snap/.touch",
+    "peers.json",
+    "repairs.json",
+    "scrub.json",
+    "revision-times",
+];
 
 pub(super) struct AdvisedOperator {
     pub(super) cluster: Cluster,

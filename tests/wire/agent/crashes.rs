@@ -105,7 +105,7 @@ fn a_node_that_crashed_while_it_led_leads_again_at_once() {
 
 /// The file of the raft log that is being written.
 fn last_segment(host: &Host) -> PathBuf {
-    host.data_dir().join("member/log/segment-0000000001.log")
+    host.data_dir().join("member/log/segment-0000000001.open")
 }
 
 /// The length of a segment without the space that is allocated ahead.

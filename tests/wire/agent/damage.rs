@@ -14,13 +14,13 @@ use serde_json::Value;
 
 use super::Host;
 use crate::seed::seed;
-use crate::support::disk::{await_segments, noise};
+use crate::support::disk::noise;
 use crate::support::server::{Builder, Program, Server, connect};
 use crate::support::wait::{block_on, until};
 
 const READY: &str = "ready to serve client requests";
 const PAGE: usize = 4096;
-const SEGMENT: &str = "data/member/log/segment-0000000001.log";
+const SEGMENT: &str = "data/member/log/segment-0000000001.open";
 
 type Files = BTreeMap<PathBuf, Vec<u8>>;
 
@@ -66,13 +66,10 @@ fn count(server: &Server) -> usize {
     })
 }
 
-/// Starts a member with 40 keys in its store, and 40 more in its log. `upgrades` is whether the log
-/// moves from RocksDB to segments.
+/// Starts a member with 40 keys in its store, and 40 more in its log. Without `upgrades`, it runs
+/// the last release, and its log is on RocksDB.
 fn member(upgrades: bool) -> Server {
     let mut server = if upgrades { kat().start() } else { on_rocksdb() };
-    if upgrades {
-        await_segments(&server.path("data"));
-    }
     put(&server, 0..40);
     stop(&mut server);
     server.start_again();
@@ -80,12 +77,12 @@ fn member(upgrades: bool) -> Server {
     server
 }
 
-/// Starts a member that etcd has created: its log stays on RocksDB until the migration ends.
+/// Starts a member that etcd has created: the last release keeps its log on RocksDB.
 fn on_rocksdb() -> Server {
     let mut server = kat().program(Program::Etcd).start();
     server.await_versions();
     server.terminate();
-    server.start_again_as(Program::Kat);
+    server.start_again_as(Program::Previous);
     server
 }
 
@@ -115,7 +112,7 @@ fn crash(server: &mut Server) {
 /// Starts a member again, and returns whether it serves. One that does not has changed no file.
 fn serves(server: &mut Server, case: &str) -> bool {
     let before = files(&server.path("data"));
-    server.spawn_again_with(&[]);
+    server.spawn_again_as(Program::Kat);
     let serves = until("the member serves or ends", || match server.has_ended() {
         true => Some(false),
         false => server.log().contains(READY).then_some(true),
@@ -172,6 +169,10 @@ fn damage(path: &Path, way: u8, place: usize) {
     }
 }
 
+fn is_last_file_of_a_log(path: &Path) -> bool {
+    path.extension().is_some_and(|extension| extension == "open" || extension == "log")
+}
+
 /// Damages each file that holds data in several ways. `SEED` selects other places.
 fn check_any_damage(server: &mut Server) {
     let seed = seed(0).to_le_bytes()[0];
@@ -184,7 +185,7 @@ fn check_any_damage(server: &mut Server) {
     for (path, _) in
         whole.iter().filter(|(it, bytes)| of_engine(it) && !is_text(it) && !bytes.is_empty())
     {
-        let is_log = path.extension().is_some_and(|extension| extension == "log");
+        let is_log = is_last_file_of_a_log(path);
         let (first, place) = (0..6_u8, any::<usize>()).new_tree(&mut runner).unwrap().current();
         for way in (first..).take(if is_log { 6 } else { 1 }).map(|way| way % 6) {
             let case = format!("seed {seed}: {}, way {way}, place {place}", path.display());
@@ -227,8 +228,7 @@ fn a_lost_end_of_the_log_is_refused_and_the_writes_before_it_can_be_saved() {
         let mut server = member(upgrades);
         crash(&mut server);
         let all = files(&server.path("data/member/log"));
-        // A segment sorts after the files of RocksDB.
-        let last = all.keys().rfind(|path| path.extension().is_some_and(|end| end == "log"));
+        let last = all.keys().rfind(|path| is_last_file_of_a_log(path));
         change(last.unwrap(), |bytes| {
             let at = find(bytes, "value-70-");
             bytes[at..].fill(0);
@@ -294,22 +294,45 @@ fn a_stopped_member_with_a_damaged_log_on_rocksdb_starts_and_can_go_back_to_etcd
 fn a_running_member_saves_what_it_holds_when_its_logs_are_deleted_or_emptied() {
     let delete = |path: &Path| fs::remove_file(path).unwrap();
     let empty = |path: &Path| fs::write(path, "").unwrap();
-    for upgrades in [true, false] {
-        let (mut server, mut keys) = (member(upgrades), 80);
-        for lose in [&delete as &dyn Fn(&Path), &empty] {
-            let all = files(&server.path("data/member/log"));
-            all.keys()
-                .filter(|it| it.extension().is_some_and(|end| end == "log"))
-                .for_each(|it| lose(it));
-            put(&server, keys..keys + 5);
-            server.wait_for("another program has deleted");
-            put(&server, keys + 5..keys + 10);
-            keys += 10;
-            crash(&mut server);
-            assert!(serves(&mut server, "logs"), "{}", server.log());
-            assert_eq!(count(&server), keys);
-        }
+    let (mut server, mut keys) = (member(true), 80);
+    for lose in [&delete as &dyn Fn(&Path), &empty] {
+        let all = files(&server.path("data/member/log"));
+        all.keys().filter(|it| is_last_file_of_a_log(it)).for_each(|it| lose(it));
+        put(&server, keys..keys + 5);
+        server.wait_for("another program has deleted");
+        put(&server, keys + 5..keys + 10);
+        keys += 10;
+        crash(&mut server);
+        assert!(serves(&mut server, "logs"), "{}", server.log());
+        assert_eq!(count(&server), keys);
     }
+}
+
+#[test]
+fn no_write_is_lost_with_the_files_that_a_clean_up_of_logs_deletes() {
+    for upgrades in [true, false] {
+        let mut server = member(upgrades);
+        server.start_again_as(Program::Kat);
+        put(&server, 80..90);
+        server.kill();
+        let mut find = Command::new("find");
+        find.arg(server.path("data")).args(["-type", "f", "-iname", "*log*", "-delete"]);
+        assert!(find.status().unwrap().success());
+        assert!(serves(&mut server, "no logs"), "{}", server.log());
+        assert_eq!(count(&server), 90);
+    }
+}
+
+#[test]
+fn a_salvage_without_a_log_and_without_keys_fails() {
+    let mut server = kat().start();
+    put(&server, 0..10);
+    crash(&mut server);
+    fs::remove_file(server.path(SEGMENT)).unwrap();
+    let (output, json) = command(&server, &["snapshot", "save", "saved.db"]);
+    assert_eq!(output.status.code(), Some(11), "{json}");
+    assert!(String::from_utf8_lossy(&output.stderr).contains("no key can be salvaged"));
+    assert!(!server.path("saved.db").exists());
 }
 
 #[test]

@@ -5,7 +5,6 @@ use std::time::{Duration, Instant};
 use rustix::process::Signal;
 
 use super::{Host, UID, block_on, candidates, value};
-use crate::support::disk::await_segments;
 
 #[test]
 fn init_makes_a_cluster_and_leads_it() {
@@ -52,7 +51,7 @@ fn a_new_node_logs_no_upgrade_and_no_conversion() {
     let host = Host::new("home");
     for _ in 0..2 {
         let mut agent = host.init();
-        await_segments(&host.data_dir());
+        assert!(crate::support::disk::looks_occupied(&host.data_dir()));
         agent.stop();
         for word in ["upgrad", "convert", "updating", "segment"] {
             assert!(!agent.log().contains(word), "{word}");

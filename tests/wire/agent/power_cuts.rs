@@ -45,7 +45,7 @@ fn verify_snapshots(directory: &Path) -> usize {
         if path.is_dir() {
             count += verify_snapshots(&path);
         } else if path.extension().is_some_and(|it| it == "db") {
-            let is_whole = kat::store::verify_snapshot(&File::open(&path).unwrap());
+            let is_whole = kat_core::store::verify_snapshot(&File::open(&path).unwrap());
             assert!(is_whole.unwrap_or(false), "{}", path.display());
             count += 1;
         }

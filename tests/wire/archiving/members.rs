@@ -175,15 +175,6 @@ fn write_beside(other: Program) -> Option<(Operator, Cluster, Bucket, String)> {
 }
 
 #[test]
-fn release_0_2_skips_time_and_author() {
-    let Some((.., history)) = write_beside(Program::Kat02) else { return };
-    assert!(
-        history.contains("put /old     unknown") && history.contains("put /new     127.0.0.1"),
-        "{history}"
-    );
-}
-
-#[test]
 fn a_follower_of_stock_etcd_writes_the_archive_without_times() {
     let Some((.., history)) = write_beside(Program::Etcd) else { return };
     assert_eq!(history.matches("unknown  ").count(), 3, "{history}");

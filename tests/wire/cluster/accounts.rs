@@ -1,8 +1,8 @@
 //! Accounts in a cluster: a login at one member is good at all of them, also at a member that is
 //! behind.
 
-use kat::proto::etcdserverpb as pb;
-use kat::proto::etcdserverpb::kv_client::KvClient;
+use kat_proto::etcdserverpb as pb;
+use kat_proto::etcdserverpb::kv_client::KvClient;
 use rustix::process::Signal;
 use tonic::Status;
 use tonic::transport::{Channel, Endpoint};

@@ -124,7 +124,7 @@ fn a_recovery_and_its_revision_flag_survive_a_power_cut() {
         let flagged = format!("recover --confirm m0 --bump-revision {BUMP}");
         let disk = VolatileDisk::new(cut);
         disk.count(&member.path(""), &["data"]);
-        disk.expect_order(&["write member/recovering", "create log/MANIFEST-*"]);
+        disk.expect_order(&["write member/recovering", "create state*/MANIFEST-*"]);
         let is_done = disk.run(&mut command(&folder, &flagged, Some(member)));
         let steps = disk.cut_power();
 

@@ -133,11 +133,6 @@ fn stores_are_repaired_from_and_by_the_last_release() {
     repair_from_and_by(Program::Previous);
 }
 
-#[test]
-fn stores_are_repaired_from_and_by_release_0_5() {
-    repair_from_and_by(Program::Kat05);
-}
-
 fn repair_from_and_by(old: Program) {
     let mut cluster = start_as(old);
     let ids = cluster.ids();
@@ -351,20 +346,4 @@ fn a_stranger_on_the_peer_port_gets_no_store() {
     std::io::Write::write_all(&mut stream, request.as_bytes()).unwrap();
     let response = std::io::read_to_string(stream).unwrap();
     assert!(response.starts_with("HTTP/1.0 403"), "{response}");
-}
-
-#[test]
-fn members_of_release_0_2_count_for_the_majority_and_send_no_store() {
-    let mut cluster = start_as(Program::Kat04);
-    let ids = cluster.ids();
-    cluster[2].start_again_as(Program::Kat02);
-    cluster[..2].iter_mut().for_each(|member| member.start_again_as(Program::Kat));
-    stop_and_damage(&mut cluster[0]);
-    cluster[0].start_again();
-    // It opens a repaired directory.
-    cluster[0].start_again_as(Program::Kat02);
-    check_healthy(&cluster, &ids, &[]);
-    stop_and_damage(&mut cluster[1]);
-    let (exit, log) = cluster[1].setup().refused();
-    assert!(exit == 11 && log.contains("a release that cannot send its store"), "{log}");
 }

@@ -11,7 +11,7 @@ use etcd_client::{Client, ConnectOptions, GetOptions, Member};
 use rustix::process::Signal;
 
 use super::{Cluster, READY, found_on, refusal};
-use crate::support::disk::{await_segments, noise};
+use crate::support::disk::noise;
 use crate::support::harm::{Harm, MARK, flip_marked};
 use crate::support::power::VolatileDisk;
 use crate::support::process::Folder;
@@ -82,7 +82,7 @@ pub(super) fn put(endpoint: &str, key: &str) {
 fn find(log: &Path, text: &str) -> Option<(PathBuf, usize)> {
     let paths = fs::read_dir(log).ok()?.flatten().map(|entry| entry.path());
     let is_segment = |path: &PathBuf| path.to_string_lossy().contains("/segment-");
-    let path = paths.filter(is_segment).filter(|it| it.extension().unwrap() == "log").max()?;
+    let path = paths.filter(is_segment).filter(|it| it.extension().unwrap() == "open").max()?;
     let bytes = fs::read(&path).ok()?;
     let written = &bytes[..bytes.len().min(1 << 19)];
     let at = written.windows(text.len()).rposition(|it| it == text.as_bytes())?;
@@ -253,7 +253,6 @@ fn a_member_that_loses_its_log_in_any_way_is_replaced_under_writes() {
 fn damage_to_the_other_files_of_the_log_needs_no_replacement() {
     let mut cluster = start(3);
     let (all, ids) = (endpoints(&cluster), cluster.ids());
-    await_segments(&data(&cluster[0]));
     let kinds = ["durable", "CURRENT", "MANIFEST", ".sst", ".sealed"];
     for (kind, harm, leads) in (0..kinds.len() * 8).map(|at| (at / 8, at / 2 % 4, at % 2)) {
         if !is_slow() && (kind % 4, kind % 2) != (harm, leads) {
@@ -288,7 +287,6 @@ fn a_loss_that_looks_like_a_torn_write_is_replaced_and_an_old_copy_is_refused() 
     let mut cluster = start(3);
     let (all, former) = (endpoints(&cluster), cluster.ids()[2]);
     set_role(&all, 0, true);
-    await_segments(&data(&cluster[2]));
     cluster[2].terminate();
     let (volume, old) = (data(&cluster[2]), cluster[2].path("old"));
     copy(&volume, &old);
@@ -499,11 +497,6 @@ fn is_refused_by(others: Program, reason: &str) {
 #[test]
 fn no_member_is_replaced_during_a_migration() {
     is_refused_by(Program::Etcd, "runs stock etcd");
-}
-
-#[test]
-fn a_leader_of_release_0_2_is_asked_for_no_replacement() {
-    is_refused_by(Program::Kat02, "replaces no member");
 }
 
 /// A cluster as kubeadm builds it: the first member names only itself.

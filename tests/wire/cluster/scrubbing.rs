@@ -9,13 +9,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use etcd_client::{AlarmAction, AlarmType, PutOptions};
-use kat::engine::{Batch, Engine as _, Family, Rocks};
+use kat_core::engine::{Batch, Engine as _, Family, Rocks};
 use serde_json::{Value, json};
 
 use super::rebuilding::stop;
 use super::{Cluster, founders};
 use crate::advice;
-use crate::support::disk::{await_segments, noise};
+use crate::support::disk::noise;
 use crate::support::harm::{MARK, flip_marked, kept};
 use crate::support::process::{Folder, free_ports};
 use crate::support::server::{PEER, Program, Server, connect, value};
@@ -178,8 +178,8 @@ fn a_flipped_bit_is_found_and_repaired() {
 fn forge(member: &mut Server, family: &str, key: &[u8], row: &[u8]) {
     // A start would apply the entries again that the store lacks.
     stop(member);
-    let store = Rocks::open(&member.path("data/member/state"), kat::store::ENGINE).unwrap();
-    let at = kat::store::ENGINE.families.iter().position(|name| *name == family).unwrap();
+    let store = Rocks::open(&member.path("data/member/state"), kat_core::store::ENGINE).unwrap();
+    let at = kat_core::store::ENGINE.families.iter().position(|name| *name == family).unwrap();
     let mut batch = Batch::default();
     batch.put(Family(at.try_into().unwrap()), key, row);
     store.write(batch);
@@ -325,20 +325,6 @@ fn an_overdue_scrub_begins_by_itself_on_all_members() {
 }
 
 #[test]
-fn members_of_release_0_2_are_compared_by_their_keys() {
-    let mut cluster = Cluster::start(Program::Kat04, 3, &[]);
-    for (at, program) in [(1, Program::Kat02), (0, Program::Kat), (2, Program::Kat)] {
-        cluster[at].start_again_as(program);
-    }
-    forge_key(&mut cluster[2]);
-    let outcomes = scrub(&cluster[0], 11);
-    assert_eq!(outcomes[2]["findings"][0]["text"], "its keys differ from those of m0, m1");
-    cluster[2].wait_for("repair_finished");
-    until("the member serves", || passes(&cluster[2], "/readyz").then_some(()));
-    assert_eq!(scrub(&cluster[0], 0)[0]["comparedWith"], json!(["m1", "m2"]));
-}
-
-#[test]
 fn other_leases_and_users_are_found_and_not_forgotten_by_a_restart() {
     let mut cluster = start("off");
     forge(&mut cluster[2], "leases", &7_i64.to_be_bytes(), &LEASE);
@@ -358,14 +344,13 @@ fn other_leases_and_users_are_found_and_not_forgotten_by_a_restart() {
 #[test]
 fn damaged_segments_that_the_store_covers_are_dropped() {
     let mut cluster = start("off");
-    cluster.iter().for_each(|member| await_segments(&member.path("data")));
     put_value(&cluster[0], 10, &noise(0, 1_000_000));
     let leader = cluster.leader();
     let follower = (leader + 1) % 3;
     let sealed = until("a segment is sealed", || files(&cluster[leader], "log", "sealed").pop());
     let open = until("the follower has all entries", || {
         files(&cluster[follower], "log", "sealed").pop()?;
-        files(&cluster[follower], "log", "log").pop().filter(|it| it.metadata().is_ok())
+        files(&cluster[follower], "log", "open").pop().filter(|it| it.metadata().is_ok())
     });
     flip(&sealed, 3_000_000);
     flip(&open, 40);

@@ -1,41 +1,26 @@
 //! The order of the syncs of a drop-in member, in procedures that no other test cuts the power in.
 
-use std::fs::{self, File};
-use std::io::Write as _;
+use std::fs;
 use std::path::{Path, PathBuf};
 
 use super::disasters::{begin_restore, command, get, kill_all, put, save};
 use super::spreading::SHORT_LOG;
 use super::{Cluster, READY};
-use crate::support::disk::{await_segments, noise};
+use crate::support::disk::noise;
 use crate::support::power::{Cut, END, VolatileDisk};
 use crate::support::process::Folder;
 use crate::support::server::{Builder, Program, Server, connect};
 use crate::support::wait::{block_on, until};
 
 const NO_FSYNC: &str = "--unsafe-no-fsync";
-const DEBUG: &str = "--log-level=debug";
-const MOVED: &str = "the raft log is kept in segment files";
-const FIRST_SEGMENT: &str = "data/member/log/segment-0000000001.log";
+const FIRST_SEGMENT: &str = "data/member/log/segment-0000000001.open";
 
-/// Returns a stopped member that has served, and has its raft log in segments.
+/// Returns a stopped member that has served.
 fn stopped_member() -> Builder {
     let mut server = Server::builder(Program::Kat).ready_when(READY).start();
     put(&server, "k", "saved");
-    await_segments(&server.path("data"));
     server.terminate();
     server.setup().clone()
-}
-
-/// Returns a restored member that has never run, so its raft log is still in RocksDB.
-fn restored_member() -> Builder {
-    let folder = Folder::new();
-    let mut cluster = Cluster::start(Program::Kat, 1, &[]);
-    save(&folder, &cluster[0], "saved");
-    kill_all(&mut cluster);
-    let mut restore = command(&folder, "snapshot restore saved --confirm m0", Some(&cluster[0]));
-    assert!(restore.output().unwrap().status.success());
-    cluster[0].setup().clone()
 }
 
 fn disk_of(member: &Builder) -> VolatileDisk {
@@ -60,68 +45,22 @@ fn a_data_directory_that_the_operator_has_just_made_survives_a_power_cut() {
 }
 
 #[test]
-fn a_stop_syncs_a_log_in_either_format() {
-    let on_rocksdb = restored_member();
-    // This directory keeps the log from moving to segments.
-    fs::create_dir(on_rocksdb.path("data/member/log/segment.new")).unwrap();
-
-    for member in [on_rocksdb, stopped_member()] {
-        let disk = disk_of(&member);
-        disk.expect_order(&["write log/*.log", END]);
-        let mut server = disk.member(&member).flags(&[NO_FSYNC]).start();
-        put(&server, "k", "unsynced");
-        server.terminate();
-        disk.cut_power();
-    }
-}
-
-#[test]
-fn a_log_on_rocksdb_is_cleaned_up_and_moved_in_order() {
-    let member = restored_member();
-    // A crash has left a torn write, and a part of a move.
-    let log = member.path("data/member/log");
-    let wal = last_file(&log, "log").unwrap();
-    File::options().append(true).open(&wal).unwrap().write_all(b"torn").unwrap();
-    let truncation = format!("write log/{}", wal.file_name().unwrap().display());
-    for name in ["segment.copying", "segment-0000000009.log"] {
-        fs::write(log.join(name), "").unwrap();
-    }
-
+fn a_stop_syncs_the_log() {
+    let member = stopped_member();
     let disk = disk_of(&member);
-    disk.expect_order(&["remove log/segment-0000000009.log", "remove log/segment.copying"]);
-    disk.expect_order(&[&truncation, "create log/MANIFEST-*"]);
-    disk.expect_order(&["remove member/restored", "create log/durable"]);
-    disk.expect_order(&["create log/segment.copying", "create log/segment.new"]);
-    disk.expect_order(&[
-        "create log/segment-*1.log",
-        "remove log/segment.copying",
-        "create log/0*.log",
-    ]);
-    let mut server = disk.member(&member).flags(&[DEBUG]).start();
-    assert!(server.wait_for(MOVED).contains("torn_write_removed"));
+    disk.expect_order(&["write log/*.open", END]);
+    let mut server = disk.member(&member).flags(&[NO_FSYNC]).start();
+    put(&server, "k", "unsynced");
     server.terminate();
     disk.cut_power();
-
-    assert_eq!(get(&member.start(), "k"), "saved");
 }
 
 #[test]
-fn writes_during_the_move_of_the_log_are_synced_before_it_ends() {
-    let member = restored_member();
-    let obstacle = member.path("data/member/log/segment.new");
-    fs::create_dir(&obstacle).unwrap();
+fn a_start_voids_the_record_of_a_clean_stop_before_it_opens_the_store() {
+    let member = stopped_member();
     let disk = disk_of(&member);
-    disk.expect_order(&["write log/segment-*", "remove log/segment.copying"]);
-    // Each flush of the store tries the move again, and a short log makes flushes frequent.
-    let mut server = disk.member(&member).flags(&[DEBUG]).flags(&SHORT_LOG).start();
-    server.wait_for("log_upgrade_failed");
-
-    fs::remove_dir(obstacle).unwrap();
-    until("the log has moved", || {
-        (0..20).for_each(|_| put(&server, "k", "meanwhile"));
-        server.log().contains(MOVED).then_some(())
-    });
-    server.kill();
+    disk.expect_order(&["write log/durable", "create state/MANIFEST-*"]);
+    disk.member(&member).start().kill();
     disk.cut_power();
 }
 
@@ -136,7 +75,7 @@ fn a_start_syncs_the_segment_that_a_killed_member_has_left() {
 
     let disk = disk_of(&member);
     fs::write(&segment, bytes).unwrap();
-    disk.expect_order(&["write log/segment-*1.log", "remove log/segment-*0.sealed"]);
+    disk.expect_order(&["write log/segment-*1.open", "remove log/segment-*0.sealed"]);
     disk.member(&member).start().kill();
     disk.cut_power();
 }
@@ -145,7 +84,7 @@ fn a_start_syncs_the_segment_that_a_killed_member_has_left() {
 fn a_log_without_fsync_is_synced_before_a_segment_is_added_or_deleted() {
     let member = stopped_member().flags(&[NO_FSYNC]);
     let disk = disk_of(&member);
-    disk.expect_order(&["write log/segment-0000000001.log", "create log/segment.new"]);
+    disk.expect_order(&["write log/segment-0000000001.open", "create log/segment.new"]);
     let mut server = disk.member(&member).start();
     // These values fill one segment.
     for seed in 0..9 {
@@ -158,7 +97,7 @@ fn a_log_without_fsync_is_synced_before_a_segment_is_added_or_deleted() {
     member.start().terminate();
     let sealed = member.path(FIRST_SEGMENT).with_extension("sealed");
     let disk = disk_of(&member);
-    disk.expect_order(&["write log/segment-0000000002.log", "remove log/segment-*1.sealed"]);
+    disk.expect_order(&["write log/segment-0000000002.open", "remove log/segment-*1.sealed"]);
     let mut server = disk.member(&member).flags(&SHORT_LOG).start();
     until("the first segment is deleted", || {
         (0..12).for_each(|_| put(&server, "k", "small"));
@@ -220,7 +159,7 @@ fn the_small_files_of_a_member_are_synced() {
     check(&[], &["write member/snap/.touch/README", END], "data");
 
     fs::write(member.path("data/member/awaits-first-host"), "m0").unwrap();
-    check(&[], &["remove member/awaits-first-host", "create log/MANIFEST-*"], "data");
+    check(&[], &["remove member/awaits-first-host", "create state*/MANIFEST-*"], "data");
 
     // Release 0.3.0 kept this file at the top.
     fs::write(member.path("data/repairs.json"), "[]").unwrap();

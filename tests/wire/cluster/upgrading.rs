@@ -1,14 +1,16 @@
 //! Members that are upgraded one after the other, and rolled back, while clients write.
 //!
-//! The members begin with an earlier release, which `make test-more` builds.
+//! The members begin with the last release, which `make test-more` builds.
 
 use std::ops::Range;
+use std::process::Command;
 
-use kat::store::FORMAT;
+use kat_core::store::FORMAT;
 
 use super::founding::{check_all, followers, write_value_while, write_while};
 use super::{Cluster, READY};
 use crate::support::disk::noise;
+use crate::support::process::run;
 use crate::support::server::{Program, Server, connect, value};
 use crate::support::wait::{block_on, until, until_async};
 
@@ -38,24 +40,10 @@ fn await_equal_hashes(cluster: &Cluster) -> i64 {
     })
 }
 
+/// Upgrades from the last release, with one roll-back, while clients write large values.
 #[test]
 fn no_write_fails_while_members_get_another_version() {
-    upgrade_under_writes(Program::Previous, &[]);
-}
-
-#[test]
-fn no_write_fails_while_members_begin_to_compress_their_log() {
-    upgrade_under_writes(Program::Kat05, &[]);
-}
-
-#[test]
-fn no_write_fails_while_members_convert_their_large_values() {
-    upgrade_under_writes(Program::Kat04, &["log_upgraded", "store_converted"]);
-}
-
-/// Upgrades from a release, with one roll-back, while clients write large values. Each member must
-/// then log the events.
-fn upgrade_under_writes(old: Program, events: &[&str]) {
+    let old = Program::Previous;
     let mut cluster = Cluster::start(old, 3, &[]);
     let mut written = Vec::new();
     let new = Program::Kat;
@@ -78,9 +66,6 @@ fn upgrade_under_writes(old: Program, events: &[&str]) {
     written.extend(write_value_while(&[cluster[0].endpoint()], &large(7), || {
         let is_raised = |it: &Server| it.whole_log().contains(&format!("\"format\":{FORMAT}"));
         until("the storage format is raised", || cluster.iter().any(is_raised).then_some(()));
-        for event in events {
-            until(event, || cluster.iter().all(|it| it.whole_log().contains(event)).then_some(()));
-        }
     }));
     for client in &written {
         assert!(client.failures.is_empty(), "{:?}", client.failures);
@@ -95,14 +80,7 @@ fn upgrade_under_writes(old: Program, events: &[&str]) {
     assert!(logged < values / 3 * 2, "the log has {logged} of {values} bytes");
     assert_eq!([0, 1, 2].map(|at| block_on(hash_before(at))), [before; 3]);
     cluster[0].terminate();
-    if old == Program::Previous {
-        // The last release has the same storage format, so it still opens the data.
-        cluster[0].start_again_as(old);
-    } else {
-        let (exit, log) = cluster[0].setup().clone().program(old).refused();
-        assert!(exit == 11 && log.contains(env!("CARGO_PKG_VERSION")), "{log}");
-        cluster[0].start_again();
-    }
+    cluster[0].start_again_as(old);
     block_on(async {
         check_all(&cluster[0].endpoint(), &written).await;
         let mut client = connect(&cluster[0].endpoint()).await;
@@ -115,10 +93,8 @@ fn upgrade_under_writes(old: Program, events: &[&str]) {
 /// A new member has no log, so the raft leader sends it a snapshot.
 #[test]
 fn snapshots_pass_between_versions_in_both_directions() {
-    let directions = |old| [[old, old, Program::Kat], [old, Program::Kat, old]];
-    for [old, sender, receiver] in
-        [Program::Previous, Program::Kat05].into_iter().flat_map(directions)
-    {
+    let old = Program::Previous;
+    for [sender, receiver] in [[old, Program::Kat], [Program::Kat, old]] {
         let mut cluster = Cluster::start(old, 1, &[]);
         // A member that does not answer keeps the cluster at its format.
         let (id, builder) = cluster.add(true);
@@ -142,10 +118,9 @@ fn snapshots_pass_between_versions_in_both_directions() {
 }
 
 #[test]
-fn an_upgraded_cluster_sends_large_values_compressed() {
-    let mut cluster = Cluster::start(Program::Kat05, 1, &[]);
+fn large_values_are_sent_compressed() {
+    let mut cluster = Cluster::start(Program::Kat, 1, &[]);
     put_large(&cluster[0], 0..100);
-    cluster[0].start_again_as(Program::Kat);
     cluster[0].wait_for(&format!("\"format\":{FORMAT}"));
     put_large(&cluster[0], 100..200);
     let (id, builder) = cluster.add(true);
@@ -161,5 +136,25 @@ fn an_upgraded_cluster_sends_large_values_compressed() {
         let promote = async || voter.clone().member_promote(id).await.ok();
         until_async("the learner is promoted", promote).await;
     });
+    await_equal_hashes(&cluster);
+}
+
+#[test]
+fn the_last_release_refuses_a_directory_of_this_one_and_has_no_member_replaced() {
+    let mut cluster = Cluster::start(Program::Kat, 3, &[]);
+    let ids = cluster.ids();
+    put_large(&cluster[0], 0..10);
+    cluster[0].terminate();
+    let data = cluster[0].path("data");
+    let listing = || run(Command::new("ls").args(["-lAR", "--full-time"]).arg(&data));
+    let before = listing();
+
+    let previous = cluster[0].setup().clone().program(Program::Previous);
+    let (exit, log) = previous.variables(&[("KAT_REPAIR", "replace")]).refused();
+    assert!(exit == 1 && log.contains("KAT-E0306"), "{log}");
+    assert_eq!(listing(), before);
+
+    cluster[0].start_again();
+    assert_eq!(cluster.ids(), ids);
     await_equal_hashes(&cluster);
 }

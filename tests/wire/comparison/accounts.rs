@@ -1,17 +1,17 @@
 //! Users, roles and permissions over gRPC, and requests that they forbid.
 
-use kat::proto::authpb::permission::Type::{self, Read, Readwrite, Write};
-use kat::proto::authpb::{Permission, UserAddOptions};
-use kat::proto::etcdserverpb::{
+use kat_proto::authpb::permission::Type::{self, Read, Readwrite, Write};
+use kat_proto::authpb::{Permission, UserAddOptions};
+use kat_proto::etcdserverpb::{
     AlarmRequest, AuthRoleAddRequest, AuthRoleDeleteRequest, AuthRoleGetRequest,
     AuthRoleGrantPermissionRequest, AuthRoleRevokePermissionRequest, AuthUserAddRequest,
     AuthUserChangePasswordRequest, AuthUserDeleteRequest, AuthUserGetRequest,
     AuthUserGrantRoleRequest, AuthUserRevokeRoleRequest, AuthenticateRequest, DeleteRangeRequest,
     LeaseRevokeRequest, MemberRemoveRequest, PutRequest, WatchCreateRequest,
 };
-use kat::proto::v3electionpb::election_client::ElectionClient;
-use kat::proto::v3electionpb::{CampaignRequest, LeaderRequest};
-use kat::proto::v3lockpb::{LockRequest, UnlockRequest};
+use kat_proto::v3electionpb::election_client::ElectionClient;
+use kat_proto::v3electionpb::{CampaignRequest, LeaderRequest};
+use kat_proto::v3lockpb::{LockRequest, UnlockRequest};
 
 use super::requests::{
     ON, Operation, absent, all, compact, create, delete, delete_range, get, present, put, range,

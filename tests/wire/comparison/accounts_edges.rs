@@ -8,11 +8,11 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use kat::proto::authpb::UserAddOptions;
-use kat::proto::authpb::permission::Type::{Read, Readwrite, Write};
-use kat::proto::etcdserverpb::auth_client::AuthClient;
-use kat::proto::etcdserverpb::compare::{CompareResult, TargetUnion};
-use kat::proto::etcdserverpb::{
+use kat_proto::authpb::UserAddOptions;
+use kat_proto::authpb::permission::Type::{Read, Readwrite, Write};
+use kat_proto::etcdserverpb::auth_client::AuthClient;
+use kat_proto::etcdserverpb::compare::{CompareResult, TargetUnion};
+use kat_proto::etcdserverpb::{
     AuthUserAddRequest, AuthUserChangePasswordRequest, AuthenticateRequest, Compare,
     DeleteRangeRequest, PutRequest,
 };

@@ -8,9 +8,9 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::process::Command;
 
-use kat::proto::etcdserverpb::kv_client::KvClient;
-use kat::proto::etcdserverpb::lease_client::LeaseClient;
-use kat::proto::etcdserverpb::{AlarmRequest, LeaseLeasesRequest, LeaseRevokeRequest, LeaseStatus};
+use kat_proto::etcdserverpb::kv_client::KvClient;
+use kat_proto::etcdserverpb::lease_client::LeaseClient;
+use kat_proto::etcdserverpb::{AlarmRequest, LeaseLeasesRequest, LeaseRevokeRequest, LeaseStatus};
 use tokio::time::interval;
 
 use super::etcdctl::Running;

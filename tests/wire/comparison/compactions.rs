@@ -1,6 +1,6 @@
 //! Compactions, hashes of the history, and restarts after them.
 
-use kat::proto::etcdserverpb::{CompactionRequest, HashKvRequest, PutRequest, RangeRequest};
+use kat_proto::etcdserverpb::{CompactionRequest, HashKvRequest, PutRequest, RangeRequest};
 
 use super::requests::{
     Operation, all, compact, create, delete, delete_range, delete_then_put, get, put,
@@ -127,7 +127,7 @@ async fn restarting_on_the_data(wire: &mut Wire) {
     wire.compact(compact(9)).await;
     wire.hash_kv(Default::default()).await;
     let mut watching = wire.watching();
-    let past = kat::proto::etcdserverpb::WatchCreateRequest {
+    let past = kat_proto::etcdserverpb::WatchCreateRequest {
         start_revision: 9,
         prev_kv: true,
         ..watch("\0", "\0")

@@ -1,9 +1,9 @@
 //! Metadata of gRPC calls: authority, `hasleader`, compression.
 
-use kat::proto::etcdserverpb::kv_client::KvClient;
-use kat::proto::etcdserverpb::lease_client::LeaseClient;
-use kat::proto::etcdserverpb::watch_client::WatchClient;
-use kat::proto::etcdserverpb::{LeaseKeepAliveRequest, PutRequest, RangeResponse, WatchRequest};
+use kat_proto::etcdserverpb::kv_client::KvClient;
+use kat_proto::etcdserverpb::lease_client::LeaseClient;
+use kat_proto::etcdserverpb::watch_client::WatchClient;
+use kat_proto::etcdserverpb::{LeaseKeepAliveRequest, PutRequest, RangeResponse, WatchRequest};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tonic::codec::CompressionEncoding::Gzip;

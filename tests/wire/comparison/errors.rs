@@ -5,18 +5,18 @@
 
 use std::collections::BTreeSet;
 
-use kat::proto::authpb::UserAddOptions;
-use kat::proto::authpb::permission::Type::Read;
-use kat::proto::etcdserverpb::alarm_request::AlarmAction;
-use kat::proto::etcdserverpb::kv_client::KvClient;
-use kat::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
-use kat::proto::etcdserverpb::{
+use kat_proto::authpb::UserAddOptions;
+use kat_proto::authpb::permission::Type::Read;
+use kat_proto::etcdserverpb::alarm_request::AlarmAction;
+use kat_proto::etcdserverpb::kv_client::KvClient;
+use kat_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
+use kat_proto::etcdserverpb::{
     AlarmRequest, AlarmType, AuthRoleGrantPermissionRequest, AuthUserAddRequest,
     LeaseRevokeRequest, MoveLeaderRequest, PutRequest, RangeRequest, WatchCreateRequest,
 };
-use kat::proto::v3electionpb::{CampaignRequest, LeaderKey, LeaderRequest, ProclaimRequest};
-use kat::proto::v3lockpb::LockRequest;
-use kat::proto::v3lockpb::lock_client::LockClient;
+use kat_proto::v3electionpb::{CampaignRequest, LeaderKey, LeaderRequest, ProclaimRequest};
+use kat_proto::v3lockpb::LockRequest;
+use kat_proto::v3lockpb::lock_client::LockClient;
 use tokio::time::interval;
 use tonic::codegen::http::uri::PathAndQuery;
 use tonic::metadata::MetadataValue;

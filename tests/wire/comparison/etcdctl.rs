@@ -7,9 +7,9 @@ use std::io::Write;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
-use kat::proto::etcdserverpb::alarm_request::AlarmAction;
-use kat::proto::etcdserverpb::cluster_client::ClusterClient;
-use kat::proto::etcdserverpb::{
+use kat_proto::etcdserverpb::alarm_request::AlarmAction;
+use kat_proto::etcdserverpb::cluster_client::ClusterClient;
+use kat_proto::etcdserverpb::{
     AlarmRequest, AlarmType, HashKvRequest, MemberListRequest, PutRequest, RangeRequest,
 };
 use tempfile::NamedTempFile;

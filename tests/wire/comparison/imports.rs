@@ -4,17 +4,17 @@ use std::fs::File;
 use std::path::Path;
 use std::sync::Arc;
 
-use kat::engine::Memory;
-use kat::ids::{ClusterId, LeaseId, LogIndex, Term};
-use kat::proto::authpb::Permission;
-use kat::proto::etcdserverpb::alarm_request::AlarmAction;
-use kat::proto::etcdserverpb::lease_client::LeaseClient;
-use kat::proto::etcdserverpb::{
+use kat_core::engine::Memory;
+use kat_core::store::{ENGINE, Genesis, ImportAs, Options, Store, verify_snapshot};
+use kat_proto::authpb::Permission;
+use kat_proto::etcdserverpb::alarm_request::AlarmAction;
+use kat_proto::etcdserverpb::lease_client::LeaseClient;
+use kat_proto::etcdserverpb::{
     AlarmMember, AlarmRequest, AlarmType, AuthRoleGetRequest, AuthUserGetRequest,
     LeaseTimeToLiveRequest, Member, PutRequest,
 };
-use kat::proto::mvccpb::KeyValue;
-use kat::store::{ENGINE, Genesis, ImportAs, Options, Store, verify_snapshot};
+use kat_proto::ids::{ClusterId, LeaseId, LogIndex, Term};
+use kat_proto::mvccpb::KeyValue;
 
 use super::accounts::enforce;
 use super::etcdctl::restored;

@@ -1,6 +1,6 @@
 //! Leases: grant, keep-alive, revocation, expiry, and keys with leases.
 
-use kat::proto::etcdserverpb::{LeaseRevokeRequest, PutRequest};
+use kat_proto::etcdserverpb::{LeaseRevokeRequest, PutRequest};
 
 use super::requests::{Operation, all, create, delete, get, put, txn, watch};
 use super::wire::Wire;

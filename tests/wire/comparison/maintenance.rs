@@ -1,16 +1,16 @@
 //! Status, alarms, move of leadership, downgrades, snapshots, and health pages.
 
-use kat::proto::etcdserverpb::alarm_request::AlarmAction;
-use kat::proto::etcdserverpb::downgrade_request::DowngradeAction;
-use kat::proto::etcdserverpb::kv_client::KvClient;
-use kat::proto::etcdserverpb::maintenance_client::MaintenanceClient;
-use kat::proto::etcdserverpb::{
+use kat_proto::etcdserverpb::alarm_request::AlarmAction;
+use kat_proto::etcdserverpb::downgrade_request::DowngradeAction;
+use kat_proto::etcdserverpb::kv_client::KvClient;
+use kat_proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use kat_proto::etcdserverpb::{
     AlarmRequest, AlarmType, AuthenticateRequest, CompactionRequest, DowngradeRequest,
     HashKvRequest, HashRequest, LeaseRevokeRequest, MoveLeaderRequest, PutRequest, SnapshotRequest,
     StatusRequest,
 };
-use kat::proto::health::HealthCheckRequest;
-use kat::proto::health::health_client::HealthClient;
+use kat_proto::health::HealthCheckRequest;
+use kat_proto::health::health_client::HealthClient;
 use sha2::{Digest, Sha256};
 use tokio::time::interval;
 use tonic::Request;

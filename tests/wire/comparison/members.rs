@@ -3,22 +3,22 @@
 use std::io::Cursor;
 use std::time::Duration;
 
-use kat::engine::bolt::{self, Item};
-use kat::proto::etcdserverpb::auth_client::AuthClient;
-use kat::proto::etcdserverpb::cluster_client::ClusterClient;
-use kat::proto::etcdserverpb::kv_client::KvClient;
-use kat::proto::etcdserverpb::lease_client::LeaseClient;
-use kat::proto::etcdserverpb::maintenance_client::MaintenanceClient;
-use kat::proto::etcdserverpb::watch_client::WatchClient;
-use kat::proto::etcdserverpb::{
+use kat_core::engine::bolt::{self, Item};
+use kat_proto::etcdserverpb::auth_client::AuthClient;
+use kat_proto::etcdserverpb::cluster_client::ClusterClient;
+use kat_proto::etcdserverpb::kv_client::KvClient;
+use kat_proto::etcdserverpb::lease_client::LeaseClient;
+use kat_proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use kat_proto::etcdserverpb::watch_client::WatchClient;
+use kat_proto::etcdserverpb::{
     AlarmRequest, AlarmType, AuthStatusRequest, AuthUserListRequest, AuthenticateRequest,
     DefragmentRequest, DowngradeRequest, HashKvRequest, LeaseGrantRequest, LeaseLeasesRequest,
     LeaseRevokeRequest, LeaseTimeToLiveRequest, Member, MemberAddRequest, MemberListRequest,
     MemberPromoteRequest, MemberRemoveRequest, MemberUpdateRequest, MoveLeaderRequest,
     RangeRequest, SnapshotRequest, StatusRequest, WatchRequest, WatchResponse,
 };
-use kat::proto::v3lockpb::LockRequest;
-use kat::proto::v3lockpb::lock_client::LockClient;
+use kat_proto::v3lockpb::LockRequest;
+use kat_proto::v3lockpb::lock_client::LockClient;
 use tokio::time::{interval, timeout};
 use tokio_stream::StreamExt as _;
 use tonic::metadata::MetadataValue;

@@ -2,9 +2,9 @@
 
 use futures::{StreamExt as _, stream};
 use http::uri::PathAndQuery;
-use kat::proto::etcdserverpb::kv_client::KvClient;
-use kat::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
-use kat::proto::etcdserverpb::{
+use kat_proto::etcdserverpb::kv_client::KvClient;
+use kat_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
+use kat_proto::etcdserverpb::{
     DeleteRangeResponse, PutRequest, RangeRequest, RangeResponse, TxnResponse, WatchResponse,
 };
 use prost::Message;

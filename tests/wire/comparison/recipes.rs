@@ -1,12 +1,12 @@
 //! The lock and election services.
 
-use kat::proto::etcdserverpb::LeaseRevokeRequest;
-use kat::proto::v3electionpb::election_client::ElectionClient;
-use kat::proto::v3electionpb::{
+use kat_proto::etcdserverpb::LeaseRevokeRequest;
+use kat_proto::v3electionpb::election_client::ElectionClient;
+use kat_proto::v3electionpb::{
     CampaignRequest, LeaderKey, LeaderRequest, ProclaimRequest, ResignRequest,
 };
-use kat::proto::v3lockpb::lock_client::LockClient;
-use kat::proto::v3lockpb::{LockRequest, UnlockRequest};
+use kat_proto::v3lockpb::lock_client::LockClient;
+use kat_proto::v3lockpb::{LockRequest, UnlockRequest};
 use tokio::time::interval;
 
 use super::POLL_INTERVAL;
@@ -76,7 +76,7 @@ async fn cancelling_a_wait(wire: &mut Wire) {
 /// Waits until there are `count` keys.
 async fn keys_are(wire: &Wire, count: i64) {
     let mut ticks = interval(POLL_INTERVAL);
-    let mut kv = kat::proto::etcdserverpb::kv_client::KvClient::new(wire.channel());
+    let mut kv = kat_proto::etcdserverpb::kv_client::KvClient::new(wire.channel());
     while kv.range(all()).await.expect("a range").into_inner().count != count {
         ticks.tick().await;
     }

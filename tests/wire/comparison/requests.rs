@@ -1,10 +1,10 @@
 //! Short constructors for requests; scripts add further fields with `..`.
 
 use bytes::Bytes;
-use kat::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
-use kat::proto::etcdserverpb::request_op::Request;
-use kat::proto::etcdserverpb::watch_request::RequestUnion;
-use kat::proto::etcdserverpb::{
+use kat_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
+use kat_proto::etcdserverpb::request_op::Request;
+use kat_proto::etcdserverpb::watch_request::RequestUnion;
+use kat_proto::etcdserverpb::{
     CompactionRequest, Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp,
     TxnRequest, WatchCancelRequest, WatchCreateRequest, WatchProgressRequest,
 };

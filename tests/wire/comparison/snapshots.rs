@@ -4,13 +4,13 @@
 use std::fs::File;
 use std::path::Path;
 
-use kat::engine::bolt::{self, Item};
-use kat::proto::authpb::UserAddOptions;
-use kat::proto::authpb::permission::Type::{Read, Readwrite, Write};
-use kat::proto::etcdserverpb::alarm_request::AlarmAction;
-use kat::proto::etcdserverpb::kv_client::KvClient;
-use kat::proto::etcdserverpb::maintenance_client::MaintenanceClient;
-use kat::proto::etcdserverpb::{
+use kat_core::engine::bolt::{self, Item};
+use kat_proto::authpb::UserAddOptions;
+use kat_proto::authpb::permission::Type::{Read, Readwrite, Write};
+use kat_proto::etcdserverpb::alarm_request::AlarmAction;
+use kat_proto::etcdserverpb::kv_client::KvClient;
+use kat_proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use kat_proto::etcdserverpb::{
     AlarmRequest, AlarmType, AuthUserAddRequest, HashKvRequest, HashKvResponse, PutRequest,
     RangeRequest, SnapshotRequest, TxnRequest,
 };

@@ -8,7 +8,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use ed25519_dalek as ed25519;
 use hmac::{Hmac, KeyInit as _, Mac as _};
-use kat::proto::etcdserverpb::AuthenticateRequest;
+use kat_proto::etcdserverpb::AuthenticateRequest;
 use rsa::pkcs1::{EncodeRsaPrivateKey as _, EncodeRsaPublicKey as _};
 use rsa::pkcs8::{EncodePrivateKey as _, EncodePublicKey as _, LineEnding};
 use rsa::sha2::Sha256;

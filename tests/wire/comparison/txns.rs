@@ -1,7 +1,7 @@
 //! Transactions: compares, branches, nesting, and refused requests.
 
-use kat::proto::etcdserverpb::compare::{CompareResult, TargetUnion};
-use kat::proto::etcdserverpb::{
+use kat_proto::etcdserverpb::compare::{CompareResult, TargetUnion};
+use kat_proto::etcdserverpb::{
     Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
 };
 

@@ -1,8 +1,8 @@
 //! Watches: creation, events, progress, compaction, and ends.
 
-use kat::proto::etcdserverpb::kv_client::KvClient;
-use kat::proto::etcdserverpb::watch_create_request::FilterType;
-use kat::proto::etcdserverpb::{DeleteRangeRequest, PutRequest, WatchCreateRequest};
+use kat_proto::etcdserverpb::kv_client::KvClient;
+use kat_proto::etcdserverpb::watch_create_request::FilterType;
+use kat_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, WatchCreateRequest};
 
 use super::requests::{
     ON, Operation, cancel, compact, create, delete, delete_range, progress, put, txn, watch,
@@ -110,7 +110,7 @@ async fn receiving_live_events(wire: &mut Wire) {
     wire.receive(&mut watching, put_heard).await;
     wire.put(PutRequest { lease: 5, ..put("x", "") }).await;
     wire.receive(&mut watching, put_heard).await;
-    wire.lease_revoke(kat::proto::etcdserverpb::LeaseRevokeRequest { id: 5 }).await;
+    wire.lease_revoke(kat_proto::etcdserverpb::LeaseRevokeRequest { id: 5 }).await;
     wire.receive(&mut watching, delete_heard).await;
 
     wire.send(&watching, cancel(0)).await;

@@ -3,18 +3,18 @@
 use std::fmt::{Debug, Write};
 use std::time::Duration;
 
-use kat::proto::etcdserverpb::auth_client::AuthClient;
-use kat::proto::etcdserverpb::cluster_client::ClusterClient;
-use kat::proto::etcdserverpb::kv_client::KvClient;
-use kat::proto::etcdserverpb::lease_client::LeaseClient;
-use kat::proto::etcdserverpb::maintenance_client::MaintenanceClient;
-use kat::proto::etcdserverpb::watch_client::WatchClient;
-use kat::proto::etcdserverpb::watch_request::RequestUnion;
-use kat::proto::etcdserverpb::{self as pb, WatchRequest, WatchResponse};
-use kat::proto::v3electionpb::election_client::ElectionClient;
-use kat::proto::v3electionpb::{self as election};
-use kat::proto::v3lockpb::lock_client::LockClient;
-use kat::proto::v3lockpb::{self as lock};
+use kat_proto::etcdserverpb::auth_client::AuthClient;
+use kat_proto::etcdserverpb::cluster_client::ClusterClient;
+use kat_proto::etcdserverpb::kv_client::KvClient;
+use kat_proto::etcdserverpb::lease_client::LeaseClient;
+use kat_proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use kat_proto::etcdserverpb::watch_client::WatchClient;
+use kat_proto::etcdserverpb::watch_request::RequestUnion;
+use kat_proto::etcdserverpb::{self as pb, WatchRequest, WatchResponse};
+use kat_proto::v3electionpb::election_client::ElectionClient;
+use kat_proto::v3electionpb::{self as election};
+use kat_proto::v3lockpb::lock_client::LockClient;
+use kat_proto::v3lockpb::{self as lock};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
@@ -496,7 +496,7 @@ impl Wire {
     }
 }
 
-fn event_size(event: &kat::proto::mvccpb::Event) -> usize {
+fn event_size(event: &kat_proto::mvccpb::Event) -> usize {
     event.kv.as_ref().map_or(0, |kv| kv.value.len())
 }
 

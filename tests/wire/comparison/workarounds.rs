@@ -2,11 +2,11 @@
 //!
 //! kat gets the original request, so every field of its answer is still compared.
 
-use kat::proto::etcdserverpb::kv_client::KvClient;
-use kat::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
-use kat::proto::etcdserverpb::request_op::Request as Op;
-use kat::proto::etcdserverpb::response_op::Response as Reply;
-use kat::proto::etcdserverpb::{PutRequest, RangeRequest, RangeResponse, TxnRequest, TxnResponse};
+use kat_proto::etcdserverpb::kv_client::KvClient;
+use kat_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
+use kat_proto::etcdserverpb::request_op::Request as Op;
+use kat_proto::etcdserverpb::response_op::Response as Reply;
+use kat_proto::etcdserverpb::{PutRequest, RangeRequest, RangeResponse, TxnRequest, TxnResponse};
 use tonic::transport::Channel;
 use tonic::{Response, Status};
 

@@ -1,6 +1,6 @@
 //! Puts and deletes, and their limits.
 
-use kat::proto::etcdserverpb::{DeleteRangeRequest, PutRequest, TxnRequest};
+use kat_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, TxnRequest};
 
 use super::requests::{ON, Operation, all, delete, delete_range, get, put, txn};
 use super::wire::Wire;
@@ -81,14 +81,14 @@ async fn put_kib(wire: &mut Wire, sizes: &[usize]) {
     let sized = |bytes: usize| PutRequest { value: vec![b'x'; bytes].into(), ..put("big", "") };
     // The requests are too long for the record.
     for kib in sizes {
-        let mut client = kat::proto::etcdserverpb::kv_client::KvClient::new(wire.channel());
+        let mut client = kat_proto::etcdserverpb::kv_client::KvClient::new(wire.channel());
         let answer = client.put(sized(kib * 1024)).await;
         wire.note(format!("put of {kib} KiB"), answer);
         let answer = client.txn(txn([], [sized(kib * 1024).op()], [])).await;
         wire.note(format!("txn with a put of {kib} KiB"), answer);
     }
-    wire.range(kat::proto::etcdserverpb::RangeRequest { count_only: true, ..all() }).await;
-    wire.range(kat::proto::etcdserverpb::RangeRequest { keys_only: true, ..get("big") }).await;
+    wire.range(kat_proto::etcdserverpb::RangeRequest { count_only: true, ..all() }).await;
+    wire.range(kat_proto::etcdserverpb::RangeRequest { keys_only: true, ..get("big") }).await;
 }
 
 comparison!(obeying_configured_limits, "--max-txn-ops=3", "--max-request-bytes=10000");

@@ -1,11 +1,11 @@
 //! The probes for etcd's faults in ranges, txns, watches, permissions and maintenance.
 
-use kat::proto::authpb::permission::Type::{Read, Readwrite};
-use kat::proto::etcdserverpb as pb;
-use kat::proto::etcdserverpb::alarm_request::AlarmAction::{Activate, Deactivate};
-use kat::proto::etcdserverpb::kv_client::KvClient;
-use kat::proto::etcdserverpb::maintenance_client::MaintenanceClient;
-use kat::proto::etcdserverpb::range_request::SortTarget;
+use kat_proto::authpb::permission::Type::{Read, Readwrite};
+use kat_proto::etcdserverpb as pb;
+use kat_proto::etcdserverpb::alarm_request::AlarmAction::{Activate, Deactivate};
+use kat_proto::etcdserverpb::kv_client::KvClient;
+use kat_proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use kat_proto::etcdserverpb::range_request::SortTarget;
 
 use super::faults::{EtcdFault, Expected};
 use super::rights::enforce;

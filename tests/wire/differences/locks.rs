@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use kat::proto::etcdserverpb::LeaseRevokeRequest;
-use kat::proto::etcdserverpb::kv_client::KvClient;
-use kat::proto::mvccpb::KeyValue;
-use kat::proto::v3electionpb::election_client::ElectionClient;
-use kat::proto::v3electionpb::{CampaignRequest, LeaderKey, LeaderRequest, ProclaimRequest};
-use kat::proto::v3lockpb::LockRequest;
-use kat::proto::v3lockpb::lock_client::LockClient;
+use kat_proto::etcdserverpb::LeaseRevokeRequest;
+use kat_proto::etcdserverpb::kv_client::KvClient;
+use kat_proto::mvccpb::KeyValue;
+use kat_proto::v3electionpb::election_client::ElectionClient;
+use kat_proto::v3electionpb::{CampaignRequest, LeaderKey, LeaderRequest, ProclaimRequest};
+use kat_proto::v3lockpb::LockRequest;
+use kat_proto::v3lockpb::lock_client::LockClient;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 use tonic::Status;

@@ -6,13 +6,13 @@ use std::fs;
 use std::panic::AssertUnwindSafe;
 
 use futures::FutureExt as _;
-use kat::proto::authpb::Permission;
-use kat::proto::authpb::permission::Type::{self, Read, Readwrite};
-use kat::proto::etcdserverpb as pb;
-use kat::proto::etcdserverpb::kv_client::KvClient;
-use kat::proto::v3electionpb::{CampaignRequest, ProclaimRequest};
-use kat::proto::v3lockpb::lock_client::LockClient;
-use kat::proto::v3lockpb::{LockRequest, UnlockRequest};
+use kat_proto::authpb::Permission;
+use kat_proto::authpb::permission::Type::{self, Read, Readwrite};
+use kat_proto::etcdserverpb as pb;
+use kat_proto::etcdserverpb::kv_client::KvClient;
+use kat_proto::v3electionpb::{CampaignRequest, ProclaimRequest};
+use kat_proto::v3lockpb::lock_client::LockClient;
+use kat_proto::v3lockpb::{LockRequest, UnlockRequest};
 
 use super::faults::EtcdFault;
 use super::rights::enforce;
@@ -241,11 +241,6 @@ fn members_agree_with_etcd() {
     members_agree(Program::Etcd);
 }
 
-#[test]
-fn members_agree_with_release_0_5() {
-    members_agree(Program::Kat05);
-}
-
 /// Repeats a command of `kat-agent` as `root` until it succeeds with an accepted output.
 fn await_output(member: &Server, words: &str, accepts: impl Fn(&str) -> bool) {
     let folder = Folder::new();
@@ -276,9 +271,7 @@ fn duplicates_last_until_the_next_grant(old: Program) {
     through(&mut cluster, 1, async |wire| make_duplicate(wire, "alice").await);
     through(&mut cluster, 2, async |wire| make_duplicate(wire, "bob").await);
     swap(&mut cluster[2], Program::Kat);
-    if old.is_stock() {
-        await_output(&cluster[1], &finish, |_| true);
-    }
+    await_output(&cluster[1], &finish, |_| true);
     through(&mut cluster, 1, async |wire| {
         assert_eq!(grant(wire, "bob", Read).await, [Read]);
         assert!(!may_write(wire, "bob").await && may_write(wire, "alice").await);
@@ -293,11 +286,6 @@ fn duplicates_last_until_the_next_grant(old: Program) {
     });
     assert_agree(&cluster, "after the last grant");
     await_output(&cluster[0], "status", |text| !text.contains("duplicate permissions"));
-}
-
-#[test]
-fn duplicate_permissions_outlast_an_upgrade_until_the_next_grant() {
-    duplicates_last_until_the_next_grant(Program::Kat05);
 }
 
 #[test]

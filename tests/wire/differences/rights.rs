@@ -1,12 +1,12 @@
 //! Permissions and logins that end while a client watches.
 
-use kat::proto::authpb::Permission;
-use kat::proto::authpb::permission::Type;
-use kat::proto::etcdserverpb as pb;
-use kat::proto::etcdserverpb::auth_client::AuthClient;
-use kat::proto::etcdserverpb::kv_client::KvClient;
-use kat::proto::etcdserverpb::watch_client::WatchClient;
-use kat::proto::etcdserverpb::watch_request::RequestUnion;
+use kat_proto::authpb::Permission;
+use kat_proto::authpb::permission::Type;
+use kat_proto::etcdserverpb as pb;
+use kat_proto::etcdserverpb::auth_client::AuthClient;
+use kat_proto::etcdserverpb::kv_client::KvClient;
+use kat_proto::etcdserverpb::watch_client::WatchClient;
+use kat_proto::etcdserverpb::watch_request::RequestUnion;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;

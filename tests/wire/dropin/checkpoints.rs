@@ -3,8 +3,6 @@
 
 use std::time::Instant;
 
-use etcd_client::MemberAddOptions;
-
 use crate::cluster::Cluster;
 use crate::support::server::{Program, Server, connect};
 use crate::support::wait::{block_on, until};
@@ -64,23 +62,10 @@ fn a_new_leader_continues_a_lease_unless_it_was_renewed() {
 }
 
 #[test]
-fn a_checkpoint_survives_a_crash_and_is_harmless_after_a_roll_back() {
-    let mut server = Server::quiet(Program::Kat05).start();
-    // A member that does not answer keeps the store at its format.
-    block_on(async {
-        let learner = Some(MemberAddOptions::new().with_is_learner());
-        let mut client = connect(&server.endpoint()).await;
-        client.member_add(["http://127.0.0.1:1"], learner).await.unwrap();
-    });
-    server.start_again_as(Program::Kat);
+fn a_checkpoint_survives_a_crash() {
+    let mut server = Server::quiet(Program::Kat).start();
     server.start_again_with(&[GATES]);
     let lease = aged_lease(&server);
     server.start_again_with(&[GATES]);
     assert!((1..TTL - 2).contains(&left(&server, lease)));
-    server.start_again_as(Program::Kat05);
-    let renewed = renew(&server, lease);
-    for program in [Program::Kat05, Program::Kat] {
-        server.start_again_as(program);
-        assert_not_shortened(&server, lease, renewed);
-    }
 }

@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use super::{Program, Server, block_on, connect, kat, peer, value};
 use crate::cluster::Cluster;
-use crate::support::disk::noise;
+use crate::support::disk::{looks_occupied, noise};
 use crate::support::network::PROGRAMS;
 use crate::support::server::Builder;
 use crate::support::wait::until;
@@ -63,9 +63,7 @@ fn stock_etcd_refuses_a_directory_of_kat() {
 
 #[test]
 fn all_files_of_a_member_are_below_member_also_after_an_upgrade() {
-    // The other member keeps the cluster at the format of the last release.
-    let mut cluster = Cluster::start(Program::Previous, 2, &[]);
-    cluster[0].start_again_as(Program::Kat);
+    let mut cluster = Cluster::start(Program::Kat, 2, &[]);
     let data = cluster[0].path("data");
     let names =
         || fs::read_dir(&data).unwrap().map(|it| it.unwrap().file_name()).collect::<Vec<_>>();
@@ -77,9 +75,7 @@ fn all_files_of_a_member_are_below_member_also_after_an_upgrade() {
     fs::write(data.join("repairs.json"), "[]")
         .and_then(|()| fs::write(data.join("lock"), "1"))
         .unwrap();
-    for program in [Program::Previous, Program::Kat, Program::Previous, Program::Kat] {
-        cluster[0].start_again_as(program);
-    }
+    cluster[0].start_again();
     assert_eq!(names(), ["member"]);
     assert!(data.join("member/peers.json").exists() && data.join("member/repairs.json").exists());
 }
@@ -88,7 +84,9 @@ fn all_files_of_a_member_are_below_member_also_after_an_upgrade() {
 fn the_advice_for_a_directory_that_stock_etcd_has_used_brings_the_keys_back() {
     let builder = kat(&[]);
     put(&builder.start(), "of kat");
-    fs::remove_dir_all(builder.path("data/member/snap")).unwrap();
+    for marker in ["data/member/snap", "data/member/wal"] {
+        fs::remove_dir_all(builder.path(marker)).unwrap();
+    }
     let stock = builder.clone().program(Program::Etcd);
     put(&stock.start(), "of etcd");
     let (exit, said) = builder.refused();
@@ -219,4 +217,27 @@ fn the_example_unit_starts_no_empty_member_beside_that_of_debians_unit() {
     member.terminate();
     fs::rename(member.path("third"), member.path("var/lib/etcd/kat")).unwrap();
     member.start_again_with(&["--data-dir=var/lib/etcd/kat"]);
+}
+
+#[test]
+fn a_member_shows_a_wal_file_to_scripts_and_no_database() {
+    let builder = kat(&["--wal-dir=elsewhere/member/wal"]);
+    fs::create_dir_all(builder.path("data/member")).unwrap();
+    fs::create_dir(builder.path("linked")).unwrap();
+    symlink("../../linked", builder.path("data/member/wal")).unwrap();
+    let mut server = builder.start();
+    put(&server, "v");
+    assert!(looks_occupied(&builder.path("data")) && looks_occupied(&builder.path("elsewhere")));
+    assert!(builder.path("data/member/wal").is_symlink());
+    assert!(!builder.path("data/member/snap/db").exists());
+
+    // The placeholder is no WAL of etcd, whose member would be missing.
+    server.kill();
+    fs::remove_dir_all(builder.path("data")).unwrap();
+    server.start_again();
+
+    // The placeholder alone keeps stock etcd out.
+    server.kill();
+    fs::remove_dir_all(builder.path("data/member/snap")).unwrap();
+    assert_ne!(builder.clone().program(Program::Etcd).refused().0, 0);
 }

@@ -2,7 +2,7 @@
 //! texts and fields of stock etcd.
 
 use etcd_client::{Compare, CompareOp, Txn, TxnOp};
-use kat::store::FORMAT;
+use kat_core::store::FORMAT;
 use serde_json::Value;
 
 use super::READY;

@@ -114,6 +114,9 @@ impl Pods {
     }
 
     pub(super) fn start_as(&mut self, pod: usize, program: Program, flags: &str) {
+        if program == Program::Previous {
+            crate::support::disk::prepare_roll_back(&self.data_dir(pod));
+        }
         let mut plain = Server::builder(program).no_defaults().command();
         self.run(pod, plain.args(flags.split_whitespace()));
     }

@@ -9,7 +9,7 @@ use kat::embed::{Builder, Failure, Repair, Server as Embedded, Tls};
 use kat::state::StateStore as _;
 
 use crate::cluster::READY;
-use crate::support::disk::{SmallDisk, noise};
+use crate::support::disk::{SmallDisk, looks_occupied, noise};
 use crate::support::harm::{MARK, flip_marked, flip_table, kept};
 use crate::support::metrics::Metrics;
 use crate::support::process::{Folder, free_ports, peer, run};
@@ -157,6 +157,31 @@ fn a_member_joins_and_its_removal_is_reported_to_the_host() {
         assert_eq!(code(&in_time("the host is notified", second.stopped()).await), "KAT-E0106");
         assert_eq!(code(&second.ready().await.unwrap_err()), "KAT-E0106");
         assert_eq!(code(&second.stop().await.unwrap_err()), "KAT-E0106");
+        first.stop().await.unwrap();
+    });
+}
+
+#[test]
+fn a_member_that_was_removed_and_added_again_joins_as_the_new_one() {
+    let folder = Folder::new();
+    let (first, first_url) = member("a", &folder.path("a"), "http");
+    let (second, second_url) = member("b", &folder.path("b"), "http");
+    let second = second.existing_cluster([("a", &first_url), ("b", &second_url)]);
+    block_on(async {
+        let first = serving(first).await;
+        first.state().put("key", b"value").await.unwrap();
+        let learner = || Some(etcd_client::MemberAddOptions::new().with_is_learner());
+        let add = async || first.client().member_add([&second_url], learner()).await.unwrap();
+        let old = add().await.member().unwrap().id();
+        serving(second.clone()).await.stop().await.unwrap();
+        assert!(looks_occupied(&folder.path("b")));
+
+        first.client().member_remove(old).await.unwrap();
+        let new = add().await.member().unwrap().id();
+        let second = serving(second).await;
+        assert_eq!(second.member_id(), new);
+        assert!(folder.path("b/member.removed").exists());
+        second.stop().await.unwrap();
         first.stop().await.unwrap();
     });
 }

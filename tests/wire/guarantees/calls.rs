@@ -2,9 +2,9 @@
 
 use std::time::{Duration, Instant};
 
-use kat::proto::etcdserverpb as pb;
-use kat::proto::etcdserverpb::kv_client::KvClient;
-use kat::proto::etcdserverpb::lease_client::LeaseClient;
+use kat_proto::etcdserverpb as pb;
+use kat_proto::etcdserverpb::kv_client::KvClient;
+use kat_proto::etcdserverpb::lease_client::LeaseClient;
 use tokio::time::timeout;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Response, Status};

@@ -2,11 +2,11 @@
 //! several times, and also after a restart.
 
 use futures::{StreamExt as _, stream};
-use kat::proto::etcdserverpb as pb;
-use kat::proto::etcdserverpb::request_op::Request;
-use kat::proto::etcdserverpb::watch_client::WatchClient;
-use kat::proto::etcdserverpb::watch_request::RequestUnion;
-use kat::proto::mvccpb::KeyValue;
+use kat_proto::etcdserverpb as pb;
+use kat_proto::etcdserverpb::request_op::Request;
+use kat_proto::etcdserverpb::watch_client::WatchClient;
+use kat_proto::etcdserverpb::watch_request::RequestUnion;
+use kat_proto::mvccpb::KeyValue;
 
 use super::calls::Connection;
 use super::models::{Keyspace, OPEN_END, Operations, PREFIX, op};

@@ -5,8 +5,8 @@
 
 use std::time::Duration;
 
-use kat::proto::etcdserverpb::StatusRequest;
-use kat::proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use kat_proto::etcdserverpb::StatusRequest;
+use kat_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use rustix::process::Signal;
 
 use super::calls::Connection;

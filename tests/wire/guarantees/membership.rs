@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures::future::join_all;
-use kat::proto::etcdserverpb as pb;
-use kat::proto::etcdserverpb::cluster_client::ClusterClient;
+use kat_proto::etcdserverpb as pb;
+use kat_proto::etcdserverpb::cluster_client::ClusterClient;
 use tokio::time::timeout;
 use tonic::transport::Channel;
 use tonic::{Code, Status};

@@ -2,10 +2,10 @@
 
 use futures::future::join3;
 use futures::{StreamExt as _, stream};
-use kat::proto::authpb::Permission;
-use kat::proto::authpb::permission::Type;
-use kat::proto::etcdserverpb as pb;
-use kat::proto::etcdserverpb::auth_client::AuthClient;
+use kat_proto::authpb::Permission;
+use kat_proto::authpb::permission::Type;
+use kat_proto::etcdserverpb as pb;
+use kat_proto::etcdserverpb::auth_client::AuthClient;
 use tonic::{Code, Response, Status};
 
 use super::calls::{Connection, or_done, retry};

@@ -1,7 +1,7 @@
 //! Checks ranges with random options against a naive filter, sort and limit.
 
-use kat::proto::etcdserverpb::RangeRequest;
-use kat::proto::etcdserverpb::request_op::Request;
+use kat_proto::etcdserverpb::RangeRequest;
+use kat_proto::etcdserverpb::request_op::Request;
 
 use super::calls::Connection;
 use super::models::{Keyspace, Operations, check_range, op};

@@ -2,9 +2,9 @@
 //! leases. A member that lags may refuse them, but must not answer from its old state.
 
 use futures::future::{join, join_all};
-use kat::proto::etcdserverpb as pb;
-use kat::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
-use kat::proto::etcdserverpb::request_op::Request;
+use kat_proto::etcdserverpb as pb;
+use kat_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
+use kat_proto::etcdserverpb::request_op::Request;
 
 use super::calls::retry;
 use super::lag::{Round, Trial};

@@ -12,6 +12,7 @@ use super::files::{copy, imported, restore};
 use super::members::{await_metric, lead, quick, serve, start};
 use super::state::{State, fill};
 use crate::cluster::READY;
+use crate::support::disk::looks_occupied;
 use crate::support::power::{Cut, Loss, VolatileDisk};
 use crate::support::server::{Builder, Program, Server};
 use crate::support::slow::is_slow;
@@ -47,6 +48,9 @@ fn serves(server: &mut Server) -> bool {
 /// Starts stock etcd on the directory of a crash, then kat. etcd must refuse it or have all data;
 /// kat must have all data, also what etcd has written meanwhile. Returns whether etcd served.
 fn open_with_both(member: &Builder, expected: &State, when: &str) -> bool {
+    let is_occupied = member.path("data/member/snap/db").exists();
+    assert!(is_occupied || looks_occupied(&member.path("data")), "a script deletes it {when}");
+
     let mut etcd = member.clone().program(OLDER).spawn();
     let later = serves(&mut etcd).then(|| {
         expected.assert_at(&etcd, when);

@@ -1,7 +1,7 @@
 //! Members of a mixed cluster whose stores differ, or could.
 
-use kat::proto::etcdserverpb::request_op::Request;
-use kat::proto::etcdserverpb::{RangeRequest, RequestOp, TxnRequest};
+use kat_proto::etcdserverpb::request_op::Request;
+use kat_proto::etcdserverpb::{RangeRequest, RequestOp, TxnRequest};
 
 use super::api::{ask, get, put};
 use super::commands::{Migrate, assert_start_refused};

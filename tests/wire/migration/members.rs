@@ -1,6 +1,6 @@
 //! Starts clusters of stock etcd, and changes their programs, leaders and members.
 
-use kat::proto::etcdserverpb::{self as pb};
+use kat_proto::etcdserverpb::{self as pb};
 
 use super::api::{Api, ask, or_done, require, retry};
 use super::commands::go_back;

@@ -7,9 +7,9 @@ use std::net::TcpListener;
 use std::sync::Arc;
 use std::thread;
 
-use kat::proto::etcdserverpb::alarm_request::AlarmAction;
-use kat::proto::etcdserverpb::downgrade_request::DowngradeAction;
-use kat::proto::etcdserverpb::{AlarmRequest, AlarmType, DowngradeRequest};
+use kat_proto::etcdserverpb::alarm_request::AlarmAction;
+use kat_proto::etcdserverpb::downgrade_request::DowngradeAction;
+use kat_proto::etcdserverpb::{AlarmRequest, AlarmType, DowngradeRequest};
 use prost::Message as _;
 use rustix::process::Signal;
 

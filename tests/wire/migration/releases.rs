@@ -1,8 +1,8 @@
 //! Entries to which the releases of etcd give different results.
 
-use kat::proto::authpb::Permission;
-use kat::proto::etcdserverpb::request_op::Request;
-use kat::proto::etcdserverpb::{self as pb, RequestOp, TxnRequest};
+use kat_proto::authpb::Permission;
+use kat_proto::etcdserverpb::request_op::Request;
+use kat_proto::etcdserverpb::{self as pb, RequestOp, TxnRequest};
 use prost::Message as _;
 
 use super::OLDER;

@@ -1,7 +1,7 @@
 //! A cluster whose members become kat one at a time, while clients write, watch and keep a lease.
 
-use kat::proto::etcdserverpb::DowngradeRequest;
-use kat::proto::etcdserverpb::downgrade_request::DowngradeAction;
+use kat_proto::etcdserverpb::DowngradeRequest;
+use kat_proto::etcdserverpb::downgrade_request::DowngradeAction;
 use tonic::Code;
 
 use super::api::{Api, PASSWORD, ask, require, retry};

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use kat::proto::authpb::{Permission, UserAddOptions};
-use kat::proto::etcdserverpb::{self as pb};
+use kat_proto::authpb::{Permission, UserAddOptions};
+use kat_proto::etcdserverpb::{self as pb};
 use tonic::{Code, Status};
 
 use super::api::{Api, PASSWORD, ask, get, or_done};

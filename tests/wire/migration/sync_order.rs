@@ -9,7 +9,7 @@ use crate::support::power::{Cut, END, Loss, VolatileDisk, assert_owned_by_user, 
 use crate::support::server::{Builder, Program};
 
 /// The first change of a member that opens.
-const OPENING: &str = "create member/log/MANIFEST-*";
+const OPENING: &str = "create member/state/MANIFEST-*";
 
 fn killed_etcd(flags: &[&str]) -> Builder {
     start_alone(Program::Etcd, flags).setup().clone()
@@ -54,6 +54,7 @@ fn each_step_of_a_takeover_and_of_the_way_back_is_synced_before_the_next() {
             &["remove member/state", "remove import/log"],
             &["create member/state", "create member/log", "create member/snap"],
             &["create member/snap", "create member/wal.imported", "remove member/import", OPENING],
+            &["write wal/00000000000000000-*", "remove wal/0000000000000000-*"],
         ],
     );
 
@@ -141,10 +142,13 @@ fn the_completion_of_a_takeover_is_synced() {
     serve(&member, Program::Kat).terminate();
 
     // Without an atomic exchange, the takeover was interrupted while it moved the files of `snap`.
-    prepare(&member, "rm -r snap; mkdir import snap; touch snap/rest; mv wal.imported wal");
+    prepare(
+        &member,
+        "rm -r snap; mkdir import snap; touch snap/rest; rm -r wal; mv wal.imported wal",
+    );
     check_start(&member, &[&["remove member/snap", "create member/wal.imported"]]);
 
     // Release 0.2.0 renamed a link to the WAL's directory.
-    prepare(&member, "mv wal.imported ../../wal; ln -s ../../wal wal.imported");
+    prepare(&member, "rm -r wal; mv wal.imported ../../wal; ln -s ../../wal wal.imported");
     check_start(&member, &[&["create member/wal", OPENING]]);
 }

@@ -7,7 +7,7 @@ use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use jiff::Timestamp;
-use kat::proto::etcdserverpb::RangeRequest;
+use kat_proto::etcdserverpb::RangeRequest;
 use parking_lot::Mutex;
 use tonic::Status;
 

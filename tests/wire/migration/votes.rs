@@ -3,7 +3,7 @@
 
 use std::io::Read as _;
 
-use kat::proto::etcdserverpb as pb;
+use kat_proto::etcdserverpb as pb;
 
 use super::OLDER;
 use super::api::{Api, ask, or_done, require};

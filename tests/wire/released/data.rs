@@ -3,7 +3,6 @@
 //! Members store their addresses, so these tests use the fixed loopback addresses and ports of
 //! `tests/released/record.sh`.
 
-use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 use std::process::Command;
@@ -15,10 +14,10 @@ use super::{
     V0_5_0, V0_6_0, V0_7_0, command, kat, printed,
 };
 use crate::cluster::READY;
-use crate::support::disk::CrashingDisk;
+use crate::support::power::{VolatileDisk, with_power_cuts};
 use crate::support::process::{Folder, Process, peer};
 use crate::support::server::{Program, Server};
-use crate::support::wait::until;
+use crate::support::slow::is_full;
 
 /// Fields that depend on the member that answers, and on its restarts.
 const VARYING: [&str; 5] = ["MemberID", "Revision", "RaftTerm", "Endpoint", "TTL"];
@@ -217,40 +216,32 @@ fn assert_includes(now: &Value, before: &Value, path: &str) {
     }
 }
 
+/// The logs of the first and of the last release. With `KAT_FULL=1`, those of all, and each step.
 #[test]
-fn a_kill_at_any_step_of_the_move_of_the_log_loses_nothing() {
-    let (folder, disk) = (unpacked(FIRST, "member.tar.gz"), CrashingDisk::new());
-    let is_asked = |question: &str| !question.starts_with("member");
-    // The store gets the new format, and the log cannot follow.
-    let obstacle = folder.path("alone/member/log/segment.new");
-    fs::create_dir(&obstacle).unwrap();
-    let (mut process, endpoint) = member(FIRST, &folder, "alone", 10);
-    process.wait_for("log_upgrade_failed");
-    check_answers(&FIRST.file("member.txt"), &endpoint, &[], is_asked);
-    drop(process);
-    fs::remove_dir(obstacle).unwrap();
-    fs::rename(folder.path("alone"), folder.path("before")).unwrap();
-    let upgrade = |step| {
-        fs::remove_dir_all(folder.path("alone")).ok();
-        printed(Command::new("cp").args(["-a", "before", "alone"]).current_dir(folder.path("")));
-        let mut command = member_command(FIRST, &folder, "alone", 10);
-        command.envs(disk.variables(step));
-        disk.count();
-        let mut process = Process::start(&mut command, folder.path("crashing.log"));
-        until("the log is moved, or the member is killed", || {
-            (process.has_ended() || process.log().contains("log_upgraded")).then_some(())
-        });
+fn a_power_cut_in_the_first_start_on_an_old_log_loses_nothing() {
+    let alone = RELEASES.iter().chain(&[FORMAT_3, FORMAT_4, FORMAT_5]).map(|it| (*it, "member"));
+    let migrated = RELEASES[1..].iter().chain(&[FORMAT_2]).map(|it| (*it, "migrated"));
+    let is_chosen = |(release, _): &(Release, &str)| {
+        is_full() || [FIRST.commit, V0_7_0.commit].contains(&release.commit)
     };
-    upgrade(0);
-    let (steps, mut outcomes) = (disk.steps().len(), BTreeSet::new());
-    // The steps before are those of every start.
-    for step in steps.saturating_sub(40)..=steps {
-        upgrade(step);
-        let (mut process, _) = member(FIRST, &folder, "alone", 10);
-        process.wait_for(READY);
-        let is_data = |question: &str| question.starts_with("get") || question.contains("lease");
-        check_answers(&FIRST.file("member.txt"), &endpoint, &[], is_data);
-        outcomes.insert(process.log().contains("log_upgraded"));
+    for (release, kind) in alone.chain(migrated).filter(is_chosen) {
+        let name = if kind == "member" { "alone" } else { kind };
+        with_power_cuts(3, |cut| {
+            let folder = unpacked(release, &format!("{kind}.tar.gz"));
+            let disk = VolatileDisk::new(cut);
+            disk.count(&folder.path(""), &[name]);
+            let mut command = member_command(release, &folder, name, 10);
+            let mut process = Process::start(disk.attach(&mut command), folder.path("cut.log"));
+            disk.outlasts(&mut process, READY);
+            drop(process);
+            let steps = disk.cut_power();
+
+            let (mut process, endpoint) = member(release, &folder, name, 10);
+            process.wait_for(READY);
+            let is_data =
+                |question: &str| question.starts_with("get") || question.contains("lease");
+            check_answers(&release.file(&format!("{kind}.txt")), &endpoint, &[], is_data);
+            steps
+        });
     }
-    assert_eq!(outcomes.len(), 2, "kills came before and after the commit point");
 }

@@ -1,4 +1,5 @@
-//! Checks that the program has every command, flag, field, code, route and metric of a release.
+//! Checks that the program has every command, flag, field, code, route and metric of the last
+//! release.
 //!
 //! `interface.txt` of a release has one of them on each line. `KAT_RECORD=FILE` writes those of
 //! the program that `KAT_PREVIOUS` names, or of this one, to a new file; routes are listed by hand.
@@ -10,7 +11,7 @@ use std::process::Command;
 
 use serde_json::Value;
 
-use super::{RELEASES, command, kat, printed};
+use super::{V0_7_0, command, kat, printed};
 use crate::support::metrics::Metrics;
 use crate::support::process::{Folder, Process, free_ports};
 use crate::support::wait::until;
@@ -216,9 +217,9 @@ fn add_tables(path: &Path, found: &mut Lines) {
 }
 
 #[test]
-fn the_interface_of_every_release_only_grows() {
-    let texts = RELEASES.map(|release| fs::read_to_string(release.file("interface.txt")).unwrap());
-    let before: BTreeSet<_> = texts.iter().flat_map(|text| text.lines()).collect();
+fn the_interface_of_the_last_release_only_grows() {
+    let text = fs::read_to_string(V0_7_0.file("interface.txt")).unwrap();
+    let before: BTreeSet<_> = text.lines().collect();
     let routes: Vec<_> = before.iter().copied().filter(|line| line.starts_with("route ")).collect();
     let record = std::env::var_os("KAT_RECORD");
     let previous = record.as_ref().and(std::env::var_os("KAT_PREVIOUS"));

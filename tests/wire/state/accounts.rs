@@ -2,8 +2,8 @@
 
 use etcd_client::{Client, Permission};
 use futures::StreamExt;
-use kat::ids::Revision;
 use kat::state::{Credentials, Denial, Error, EtcdStore, Options, StateStore};
+use kat_proto::ids::Revision;
 
 use super::{Server, client, in_time, store};
 

@@ -4,8 +4,8 @@ use std::io;
 
 use etcd_client::PutOptions;
 use hyper_util::rt::TokioIo;
-use kat::ids::Revision;
 use kat::state::{Compare, Error, EtcdStore, Op, OpResult, StateStore, TxnResult};
+use kat_proto::ids::Revision;
 use tokio::io::{copy_bidirectional, duplex};
 use tokio::net::TcpStream;
 use tonic::transport::Endpoint;

@@ -4,8 +4,8 @@
 use std::process::{Child, Command, Stdio};
 
 use futures::StreamExt;
-use kat::ids::Revision;
 use kat::state::{Error, LEADER_ELECTION, Leadership, LostReason, Op, StateStore};
+use kat_proto::ids::Revision;
 
 use super::proxy::Proxy;
 use super::{Server, client, in_time, store, store_at, until_async};

@@ -3,8 +3,8 @@
 use std::net::TcpListener;
 use std::time::{Duration, Instant};
 
-use kat::ids::Revision;
 use kat::state::{Error, EtcdStore, Obstacle, Options, StateStore};
+use kat_proto::ids::Revision;
 
 use super::{Server, block_on, next};
 use crate::support::process::free_ports;

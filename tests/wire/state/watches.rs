@@ -2,8 +2,8 @@
 
 use etcd_client::WatchOptions;
 use futures::StreamExt;
-use kat::ids::Revision;
 use kat::state::{Error, EtcdStore, EventKind, KV, Op, StateStore};
+use kat_proto::ids::Revision;
 
 use super::proxy::Proxy;
 use super::{Server, block_on, client, in_time, next, store, store_at, until_async};

@@ -46,7 +46,6 @@ pub(super) enum LogBackend {
 
 impl RaftLog {
     /// Returns whether [`Engine::resume`] has failed. The error of the startup is then the log's.
-    #[doc(hidden)]
     pub fn has_failed_to_resume(&self) -> bool {
         self.has_failed_to_resume.load(Ordering::Relaxed)
     }

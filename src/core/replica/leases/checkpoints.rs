@@ -69,7 +69,6 @@ fn checkpoint_request(checkpoints: Vec<(LeaseId, i64)>) -> Request {
 
 impl Replica {
     /// Makes this member record the remaining TTLs of leases in the log whenever it is the leader.
-    #[doc(hidden)]
     pub fn enable_lease_checkpoints(&self) {
         self.shared_state().lessor.enable_checkpoints();
     }

@@ -17,7 +17,6 @@ use kat_proto::ids::MemberId;
 
 impl Replica {
     /// Records the round-trip time of a probe to another member; `None` if the probe has failed.
-    #[doc(hidden)]
     pub fn on_probed(&self, member: MemberId, round_trip: Option<Duration>) {
         let admission = &self.shared_state().admission;
         let voters = self.reader().voters();
@@ -99,7 +98,6 @@ impl Replica {
     ///
     /// # Errors
     /// Fails if too many proposals wait, or the member applies nothing for the request timeout.
-    #[doc(hidden)]
     pub async fn await_turn(
         &self,
         caller: &Caller,
@@ -136,7 +134,6 @@ impl Replica {
     /// # Errors
     /// Fails if the store rejects the request, or the member is unavailable. In the second case the
     /// request may still be applied.
-    #[doc(hidden)]
     pub fn propose_in_turn(
         &self,
         caller: &Caller,

@@ -22,11 +22,8 @@ use kat_proto::kat::peer;
 /// The database, `.snap` file and WAL of a stock etcd member, in memory.
 #[derive(Clone, Debug, Default)]
 pub struct EtcdFiles {
-    #[doc(hidden)]
     pub database: Vec<u8>,
-    #[doc(hidden)]
     pub snap: Option<Vec<u8>>,
-    #[doc(hidden)]
     pub wal: Vec<u8>,
 }
 

@@ -35,7 +35,3 @@ pub use self::takeover::Takeover;
 pub use self::unfit::TakeoverError;
 #[cfg(any(test, feature = "testing"))]
 pub use self::wal::Writer as WalWriter;
-
-// The names that release 0.5.0 has for these types.
-#[doc(hidden)]
-pub use self::{EtcdExport as Leaving, SnapMembership as Base, TakeoverError as Unfit};

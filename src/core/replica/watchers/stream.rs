@@ -162,13 +162,11 @@ impl WatchStream {
     }
 
     /// Returns the key range of the watcher with the watch id `id`.
-    #[doc(hidden)]
     pub fn range_of(&self, id: i64) -> Option<&KeyRange> {
         Some(&self.watchers.get(self.ids.get(&id)?)?.interest.range)
     }
 
     /// Estimates the memory of the stream's watchers, in bytes.
-    #[doc(hidden)]
     pub fn watcher_bytes(&self) -> usize {
         self.watcher_bytes
     }
@@ -186,7 +184,6 @@ impl WatchStream {
 
     /// Waits for the next response like `next`, but leaves the events of a large revision in the
     /// store, to be read while they are sent.
-    #[doc(hidden)]
     pub async fn next_outgoing(&mut self) -> Option<OutgoingResponse> {
         loop {
             // This comes before any response is returned, because a queued response may hold events
@@ -222,7 +219,6 @@ impl WatchStream {
     }
 
     /// Queues a progress notification for each synced watcher that has `progress_notify` set.
-    #[doc(hidden)]
     pub fn notify_progress(&mut self) {
         let at = self.store_revision();
         for (number, _) in self.watchers.iter().filter(|(_, watcher)| watcher.notify) {

@@ -71,13 +71,11 @@ pub struct CostliestOp<'a> {
 
 impl Reader {
     /// Quickly estimates a request's cost, which takes a few microseconds per operation.
-    #[doc(hidden)]
     pub fn estimate(&self, operation: Operation<'_>) -> Estimate {
         self.estimate_within(operation, QUICK_ESTIMATE_KEYS_MAX)
     }
 
     /// Estimates a request's cost, visiting at most about `steps` keys of the index.
-    #[doc(hidden)]
     pub fn estimate_within(&self, operation: Operation<'_>, steps: usize) -> Estimate {
         let mut walk = CostEstimator::new(self, steps);
         let cost = walk.estimate_operation(operation);
@@ -85,7 +83,6 @@ impl Reader {
     }
 
     /// Estimates a txn's cost. Also returns the costliest part of its success and failure branches.
-    #[doc(hidden)]
     pub fn estimate_txn<'a>(
         &self,
         txn: &'a TxnRequest,
@@ -96,7 +93,6 @@ impl Reader {
     }
 
     /// Estimates the cost of revoking a lease and deleting its keys.
-    #[doc(hidden)]
     pub fn estimate_revocation(&self, id: LeaseId) -> Cost {
         let (keys, key_bytes) = self.shared_store().state.read().leases.key_count_and_bytes(id);
         Cost::of_deleting(keys, key_bytes)

@@ -67,7 +67,6 @@ impl Reader {
     }
 
     /// Estimates the memory of the index of keys and leases from a sample, in bytes.
-    #[doc(hidden)]
     pub fn index_bytes(&self) -> u64 {
         let shared = self.shared_store();
         let state = shared.state.read();

@@ -126,7 +126,6 @@ impl Reader {
 
     /// Verifies each large, separately stored value against the checksum in its metadata row
     /// (stub). Opening a store reads only the stubs.
-    #[doc(hidden)]
     pub fn check_values(&self, throttle: &mut Throttle<'_>) -> Result<(), ScrubError> {
         match self.split_row_bytes() {
             0 => Ok(()),
@@ -143,7 +142,6 @@ impl Reader {
     }
 
     /// Returns the size of the files of the store.
-    #[doc(hidden)]
     pub fn disk_bytes(&self) -> u64 {
         self.shared_store().engine.disk_bytes()
     }

@@ -120,7 +120,6 @@ impl RangeRows {
     }
 
     /// Returns the length of the response's longest encoded `KeyValue`, in bytes.
-    #[doc(hidden)]
     pub fn longest(&self) -> usize {
         self.longest
     }

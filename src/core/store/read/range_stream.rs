@@ -74,7 +74,6 @@ impl RangeStream {
 
     /// Works like `next_piece`, but returns the chunk without its `kvs`, and appends those to
     /// `out`, encoded as in a `RangeResponse`.
-    #[doc(hidden)]
     pub fn next_encoded_piece(
         &mut self,
         out: &mut Vec<u8>,

@@ -28,7 +28,6 @@ impl Reader {
     /// Converts the large rows among the next `bytes_max` bytes to storage format 4, which stores
     /// their values compressed and separately. Does nothing if the disk lacks room. Returns whether
     /// the next step may follow at once. Only one thread at a time may call this.
-    #[doc(hidden)]
     pub fn convert(&self, bytes_max: usize) -> bool {
         // Clone the `Arc`, so that the store can be replaced during the step.
         let shared = Arc::clone(&self.shared_store());
@@ -103,7 +102,6 @@ impl Reader {
     }
 
     /// Returns whether the conversion of large rows skipped its last step for lack of disk space.
-    #[doc(hidden)]
     pub fn conversion_waits(&self) -> bool {
         self.shared_store().conversion_waits.load(Ordering::Relaxed)
     }

@@ -49,7 +49,6 @@ impl SnapshotPostponed {
 impl Reader {
     /// Returns the revision, leases and users at the engine's last entry, which readers may not see
     /// yet.
-    #[doc(hidden)]
     pub fn cut(&self) -> UnversionedState {
         let shared = Arc::clone(&self.shared_store());
         RowExporter(&*shared.engine.freeze()).read_unversioned_state()
@@ -57,15 +56,8 @@ impl Reader {
 
     /// Calls `take` with the store's revision, leases and users, and with a function that writes
     /// the snapshot file of the same entry, without a trailing hash. That function fails if the
-    /// callback given to `paced` returns false.
-    #[doc(hidden)]
-    pub fn cut_and_snapshot(&self, take: &mut dyn FnMut(UnversionedState, &mut WriteSnapshot<'_>)) {
-        self.scheduled_snapshot(false, take);
-    }
-
-    /// Works like `cut_and_snapshot`. With `may_postpone`, writing the snapshot fails with
+    /// callback given to `paced` returns false. With `may_postpone`, it fails with
     /// [`SnapshotPostponed`] if the disk is nearly full.
-    #[doc(hidden)]
     pub fn scheduled_snapshot(
         &self,
         may_postpone: bool,

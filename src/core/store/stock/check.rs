@@ -21,14 +21,12 @@ use kat_proto::ids::MemberId;
 
 impl Reader {
     /// Returns whether the cluster was taken over from etcd, and the migration is not finished.
-    #[doc(hidden)]
     pub fn is_compatible(&self) -> bool {
         self.shared_store().is_compatible.load(Ordering::Acquire)
     }
 
     /// Returns whether entries in etcd's format are applied by the rules of the etcd `release`.
     /// `None` means the newest release of the cluster version.
-    #[doc(hidden)]
     pub fn follows(&self, release: Option<Release>) -> bool {
         let shared = self.shared_store();
         let state = shared.state.read();

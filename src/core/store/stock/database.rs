@@ -221,7 +221,6 @@ pub fn export<W: Write>(
 impl Reader {
     /// Writes an open store as a stock etcd member's database, like [`export`]. Writes to the store
     /// continue meanwhile.
-    #[doc(hidden)]
     pub fn export_for_etcd<W: Write>(
         &self,
         begin: impl FnOnce(&ExportPosition) -> W,

@@ -44,11 +44,3 @@ pub(super) use self::releases::{ApplyRules, EtcdBehaviourChange};
 pub use self::review::WalReview;
 pub use self::roster::{LearnerFlagOnUpdate, Roster};
 pub(crate) use self::votes::RaftConfState;
-
-// The names that release 0.5.0 has for these types.
-#[doc(hidden)]
-pub use self::{
-    EtcdEntryKind as Subject, EtcdMetadata as Facts, ExportPosition as View,
-    LearnerFlagOnUpdate as Updates, TakeoverPosition as Source, UnreadableEtcdData as Unreadable,
-    WalReview as Review,
-};

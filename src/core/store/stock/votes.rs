@@ -168,14 +168,12 @@ impl Store {
 impl Reader {
     /// Returns the learners that older etcd releases list as voters, as a side effect of a peer URL
     /// update. Only updates since this member started count.
-    #[doc(hidden)]
     pub fn mislisted_members(&self) -> Vec<MemberId> {
         self.shared_store().state.read().members.learners_listed_as_voters().collect()
     }
 
     /// Returns the peer URLs from a member's last update through stock etcd; `None` if there was
     /// none since this member started.
-    #[doc(hidden)]
     pub fn requested_urls(&self, id: MemberId) -> Option<Vec<String>> {
         self.shared_store().state.read().members.requested_peer_urls(id)
     }

@@ -86,7 +86,6 @@ impl fmt::Display for OverQuota {
     }
 }
 
-#[doc(hidden)]
 impl Reader {
     /// Changes the quotas of prefixes on this member.
     pub fn set_prefix_quotas(&self, quotas: PrefixQuotas) {

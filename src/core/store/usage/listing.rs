@@ -72,7 +72,6 @@ pub struct LongHistory {
     pub bytes: u64,
 }
 
-#[doc(hidden)]
 impl Reader {
     /// Lists the child prefixes one level below `prefix`, with their sizes. For the empty prefix, a
     /// large top-level prefix with few children is replaced by those children.

@@ -44,13 +44,11 @@ impl Reader {
     }
 
     /// Returns the bytes that a compaction at the newest revision frees, without listing prefixes.
-    #[doc(hidden)]
     pub fn history_bytes(&self) -> u64 {
         RangeSize::of_prefix(self.shared_store().state.read().keyspace.tree(), &[]).history
     }
 
     /// Summarizes the store's space: its live and history bytes, and its largest prefixes.
-    #[doc(hidden)]
     pub fn usage(&self) -> Usage {
         let mut listing = self.list_prefixes(&[]);
         let RangeSize { live: live_bytes, history: history_bytes, .. } = listing.total.sums;

@@ -5,9 +5,7 @@ use serde_json::json;
 
 use super::migration::MigrationPhase;
 use super::*;
-use crate::context::facts::{
-    Alarm, Checks, ClusterStatus, DiskSpace, Fault, LargePrefix, MemberState,
-};
+use crate::context::facts::{Alarm, Checks, DiskSpace, Fault, LargePrefix, MemberState};
 use crate::status::voters::UNCHECKED_REASON_KEY;
 use kat_proto::etcdserverpb::Member;
 use kat_server::member::status::{DiagnosisKind, Program};
@@ -163,8 +161,6 @@ fn a_migration_shows_the_programs_and_the_way_back() {
     assert_eq!(column("canGoBack"), json!([true, false, true, null]));
     assert_eq!(json["migration"]["phase"], "compatible");
     assert_eq!(json!(Verdict::deserialize(&json).unwrap()), json);
-    let released = json!(ClusterStatus::deserialize(&json).unwrap());
-    assert_eq!(Verdict::deserialize(&released).unwrap().summary, during.summary);
     assert_eq!(
         judge(&[closed], ClusterSetup::Members, false).migration,
         Some(MigrationPhase::Finished)

@@ -127,7 +127,6 @@ pub fn client_variables(environment: &EnvVariables) -> Result<Vec<(&'static str,
 /// # Errors
 /// Fails if the pod is not waiting for a snapshot or is not the first pod, unless `is_dry_run` is
 /// set.
-#[doc(hidden)]
 pub fn upload_path(
     environment: &EnvVariables,
     is_dry_run: bool,

@@ -12,7 +12,7 @@ use crate::dropin::url::normalize_client_endpoint;
 use crate::process::notify;
 use kat_wire::api::{
     BadTls, BrowserAccess, ClientTls, Listener, ListenerConfig, ProxyMemberList, Registry, Tls,
-    TlsOptions, TlsVersion, Upstream, common_name, serve_proxy_as,
+    TlsOptions, TlsVersion, Upstream, common_name, serve_proxy,
 };
 
 /// A gRPC proxy whose port is bound.
@@ -29,7 +29,7 @@ impl GrpcProxy {
     pub(super) async fn serve(self, stop: &CancellationToken) {
         notify(&[NotifyState::Ready]);
         let GrpcProxy { listener, upstream, advertised, access } = self;
-        serve_proxy_as(listener, upstream, advertised, access, stop.clone()).await;
+        serve_proxy(listener, upstream, advertised, access, stop.clone()).await;
     }
 }
 

@@ -15,5 +15,4 @@ mod grpc;
 mod srv;
 mod start;
 
-pub use self::start::run_proxy_until_signal;
 pub use self::start::{is_proxy, proxy_help, run_proxy};

@@ -1,7 +1,5 @@
 //! Starts the proxy that the first argument names, and stops it on a signal.
 
-use std::convert::Infallible;
-
 use sd_notify::NotifyState;
 use signal_hook::consts::SIGTERM;
 use tokio_util::sync::CancellationToken;
@@ -25,17 +23,11 @@ pub fn proxy_help(arguments: &[String]) -> Option<String> {
     asks.then(|| flags::help_text(proxy))
 }
 
-/// Runs a proxy, and handles no signals. Returns only with an error.
+/// Runs a proxy until SIGTERM or SIGINT, and returns that signal.
 ///
 /// # Errors
 /// Fails if a flag is invalid, or the listen port is in use.
-pub async fn run_proxy(arguments: &[String]) -> Result<Infallible, FlagError> {
-    run_proxy_until_cancelled(arguments, &CancellationToken::new()).await?;
-    Err(FlagError::new("the proxy has stopped"))
-}
-
-/// Runs a proxy until SIGTERM or SIGINT, and returns that signal.
-pub async fn run_proxy_until_signal(arguments: &[String]) -> Result<i32, FlagError> {
+pub async fn run_proxy(arguments: &[String]) -> Result<i32, FlagError> {
     let stop =
         StopSignal::listen(SecondSignal::IsIgnored).map_err(|why| FlagError::new(why.what))?;
     let token = stop.token.clone();

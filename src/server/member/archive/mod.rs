@@ -28,7 +28,3 @@ pub use queries::STATUS;
 pub use standing::{ArchiveState, describe};
 pub use start::{OldArchive, old_archive};
 pub use verification::VERIFY;
-
-// The names that release 0.5.0 has for these types.
-#[doc(hidden)]
-pub use self::ArchiveState as Standing;

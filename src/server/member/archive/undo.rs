@@ -87,11 +87,7 @@ impl Archiver {
         for (at, steps) in txns.iter().enumerate() {
             report.count(steps, responses.get(at));
         }
-        match report.loss() {
-            // A client of 0.3.0 does not read `lost` in the report, so it gets an error instead.
-            Some(loss) if !arguments.reads_lost => Err(loss),
-            _ => Ok(undo::Report { done: arguments.confirm, ..report }),
-        }
+        Ok(undo::Report { done: arguments.confirm, ..report })
     }
 
     /// Returns the restored objects of a Kubernetes namespace that are missing again, each with the

@@ -11,7 +11,3 @@ pub use kat_upkeep::scrub::{
 pub(super) use reading::run_throttled_scrub;
 pub use start::TRUST_QUERY;
 pub(super) use start::start_scrub_service;
-
-// The names that release 0.5.0 has for these types.
-#[doc(hidden)]
-pub use self::{ScrubProgress as Running, ScrubStatus as Standing};

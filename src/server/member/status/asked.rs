@@ -11,7 +11,7 @@ use super::observer::Observer;
 use crate::log::printable;
 
 /// The response to the query `ping`: the member that serves a command, and whether its view is
-/// current. Members of 0.3.0 respond with `null`.
+/// current.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct PingResponse {

@@ -11,8 +11,7 @@ use super::diagnosis_json::DiagnosisJson;
 use super::facts::Health;
 use super::sentence::Sentence;
 
-/// A problem that the status reports to the operator, with a fix. Its JSON extends that of the
-/// released [`Problem`](super::facts::Problem), which can gain no field.
+/// A problem that the status reports to the operator, with a fix.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "DiagnosisJson", into = "DiagnosisJson")]
 pub struct Diagnosis {
@@ -54,7 +53,7 @@ pub enum DiagnosisKind {
     Damage,
     /// A setting or a permission is invalid, risky or not yet in effect.
     Config,
-    /// A member of another release has sent the problem without a kind that this one knows.
+    /// A member of a later release has sent a kind that this one does not know.
     #[serde(other)]
     Unknown,
 }

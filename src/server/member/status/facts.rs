@@ -90,7 +90,7 @@ pub struct NodeFacts {
     pub lost_address: Option<IpAddr>,
     /// Whether all nodes that this node reaches report that they cannot connect to it.
     pub is_unreached: bool,
-    /// The results of the node's status checks; older versions run none.
+    /// The results of the node's status checks, if it has run them for this report.
     pub checks: Option<Checks>,
 }
 
@@ -250,17 +250,6 @@ pub enum Fault {
     /// The member responds, but a connection between it and another voter fails in at least one
     /// direction.
     Partitioned,
-}
-
-/// A problem that the status reports to the operator, with a fix.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Problem {
-    /// The severity of the problem.
-    pub health: Health,
-    /// The description of the problem.
-    pub text: String,
-    /// The advice on how to fix the problem, with a command.
-    pub fix: String,
 }
 
 /// The state of a node's certificate authority.

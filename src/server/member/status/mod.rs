@@ -10,8 +10,8 @@
 //! (`others.rs`). Features add their [`Notes`] through the [`Observer`]. `timeline.rs` tracks state
 //! over time, `space.rs` finds what fills the store, and `samples.rs` keeps the last hour for the
 //! charts. `disk.rs` measures the member's files, `certificates.rs` reads expiry times, and
-//! `asked.rs` identifies the member to a command. The types that releases have exported are in
-//! [`facts`], the others in `survey.rs`. A problem is a [`Diagnosis`], with a [`Sentence`].
+//! `asked.rs` identifies the member to a command. The types of the JSON are in [`facts`]
+//! and `survey.rs`. A problem is a [`Diagnosis`], with a [`Sentence`].
 //!
 //! - A survey needs no quorum: it has the state of this member and of those that respond.
 //! - A member that does not respond, or does not replicate, delays a survey by a second or two.
@@ -51,10 +51,3 @@ pub(super) use serve::{
 };
 pub use space::{FullStoreCause, WARNING_PERCENT};
 pub use survey::{EXPIRES_SOON_SECONDS, Line, Notes, Program, Row, RowExtras, Survey};
-
-// The names that release 0.5.0 has for these types.
-#[doc(hidden)]
-pub use self::{
-    FullStoreCause as Cause, PeerUnreachable as Unreached, PingResponse as Asked,
-    RowExtras as Extra,
-};

@@ -1,8 +1,7 @@
 //! Queries the other members for their status, concurrently.
 //!
-//! A member runs its checks, and then responds on its peer port. An earlier release may run no
-//! checks, or lack the route: its applied index shows whether it replicates. Stock etcd reports no
-//! status on its peer port, so it is marked as unchecked, and the command queries its client port.
+//! A member runs its checks, and then responds on its peer port. Stock etcd reports no status on
+//! its peer port, so it is marked as unchecked, and the command queries its client port.
 
 use std::io;
 use std::sync::Arc;
@@ -10,26 +9,23 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use jiff::Timestamp;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, timeout};
 
-use super::checks::{APPLY_WITHIN, PeerUnreachable, identify_peer};
+use super::checks::{PeerUnreachable, identify_peer};
 use super::facts::{Fault, MemberState};
 use super::observer::Observer;
 use super::own::{self, MemberStatusReport};
 use super::survey::{Program, Row, Survey};
 use kat_proto::etcdserverpb::Member;
-use kat_proto::ids::{LogIndex, MemberId};
+use kat_proto::ids::MemberId;
 
 /// The HTTP path on the peer port at which a member reports its own status.
 pub(super) const OWN_STATUS_PATH: &str = "/kat/node";
-/// The URL query string that makes a member run its checks before it reports. Older nodes do not
-/// wait that long, and do not send it.
+/// The URL query string that makes a member run its checks before it reports.
 pub(super) const RUN_CHECKS_QUERY_STRING: &str = "check";
 
 /// The timeout for a peer's status checks and response.
 const PEER_STATUS_TIMEOUT: Duration = Duration::from_millis(2500);
-/// The interval at which a lagging member's applied index is polled.
-const APPLIED_INDEX_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 impl Observer {
     /// Runs this member's status checks, and collects the reports of all other members.
@@ -99,7 +95,6 @@ async fn fill_row_from_peer(
     member: &Member,
     row: &mut Row,
 ) -> Result<(), PeerUnreachable> {
-    let commit = observer.replica.status().commit;
     let (url, found) = identify_peer(observer, member).await?;
     let answer = timeout(PEER_STATUS_TIMEOUT, async {
         // Only stock etcd reports no member ID.
@@ -107,24 +102,7 @@ async fn fill_row_from_peer(
             return fill_stock_etcd_row(observer, &url, row).await;
         }
 
-        row.node.version = found.release;
-        row.extra.program = Some(Program::Kat);
-        fetch_peer_report(observer, &url, row).await?;
-
-        // An earlier release may run no checks. Its applied index shows whether it replicates.
-        let has_checks = row.node.facts.as_ref().is_some_and(|facts| facts.checks.is_some());
-        if !has_checks
-            && found.applied < commit
-            && !await_peer_applied(observer, member, commit).await
-        {
-            row.node.fault = Some(Fault::Behind);
-        }
-
-        if row.node.facts.is_none() && observer.replica.reader().is_compatible() {
-            let is_open = observer.peers.is_way_back_open(MemberId(member.id)).await;
-            row.extra.is_way_back_closed = is_open.map(|is_open| !is_open);
-        }
-        Ok(())
+        fetch_peer_report(observer, &url, row).await
     });
     Ok(answer.await.unwrap_or_else(|_elapsed| Err(io::ErrorKind::TimedOut.into()))?)
 }
@@ -144,10 +122,8 @@ async fn fetch_peer_report(observer: &Observer, url: &str, row: &mut Row) -> io:
     let sent = Timestamp::now();
     let begin = Instant::now();
     let path = format!("{OWN_STATUS_PATH}?{RUN_CHECKS_QUERY_STRING}");
-    let Some(body) = observer.peers.read_route_as_member(url, &path, PEER_STATUS_TIMEOUT).await?
-    else {
-        return Ok(());
-    };
+    let body = observer.peers.read_route_as_member(url, &path, PEER_STATUS_TIMEOUT).await?;
+    let body = body.ok_or_else(|| io::Error::other("it reports no status"))?;
 
     // The peer read its clock at some time between the request and the response.
     let half = i64::try_from(begin.elapsed().as_millis() / 2).unwrap_or(i64::MAX);
@@ -163,17 +139,6 @@ async fn fetch_peer_report(observer: &Observer, url: &str, row: &mut Row) -> io:
     row.node.clock_ahead_millis = Some(if ahead.abs() <= half + 1 { 0 } else { ahead });
     fill_row_from_report(row, report);
     Ok(())
-}
-
-/// Whether a peer applies the log up to `commit` within `APPLY_WITHIN`.
-async fn await_peer_applied(observer: &Observer, member: &Member, commit: LogIndex) -> bool {
-    let poll = async {
-        while !identify_peer(observer, member).await.is_ok_and(|(_, found)| found.applied >= commit)
-        {
-            sleep(APPLIED_INDEX_POLL_INTERVAL).await;
-        }
-    };
-    timeout(APPLY_WITHIN, poll).await.is_ok()
 }
 
 #[cfg(test)]

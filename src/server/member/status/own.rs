@@ -27,7 +27,7 @@ const DISK_FREE_BYTES_MIN: u64 = 32 << 20;
 /// The maximum number of client certificates in a report. Those that expire first are kept.
 const REPORTED_CERTIFICATES_MAX: usize = 20;
 
-/// A member's status report to its peers. An earlier release reads it as [`NodeFacts`].
+/// A member's status report to its peers.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct MemberStatusReport {

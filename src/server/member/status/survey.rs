@@ -34,17 +34,17 @@ pub struct Survey {
     pub rows: Vec<Row>,
 }
 
-/// One member's row in a status survey. It dereferences to `NodeStatus`, its public part.
+/// One member's row in a status survey. It dereferences to `NodeStatus`. The two parts are those
+/// of the JSON in which a member sends its survey to a command, which may be of another release.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Row {
     /// The member's state and its own report.
     pub node: NodeStatus,
-    /// The fields that `NodeStatus` does not have.
+    /// The member's program, client URLs and notes.
     pub extra: RowExtras,
 }
 
-/// The fields of a member's row that cannot be added to [`NodeStatus`], because releases have
-/// exported that type.
+/// The part of a member's row that `kat-agent status -o json` prints in another form.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct RowExtras {

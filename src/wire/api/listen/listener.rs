@@ -129,7 +129,6 @@ impl Listener {
     ///
     /// # Errors
     /// Fails if the socket cannot be duplicated, for example because no file descriptor is left.
-    #[doc(hidden)]
     pub fn try_clone(&self) -> io::Result<Listener> {
         let socket = match &self.socket {
             Socket::Tcp(listener) => {

@@ -7,5 +7,4 @@ mod advertise;
 mod serve;
 
 pub use self::advertise::{ProxyMemberList, Registry};
-pub use self::serve::serve_proxy_as;
 pub use self::serve::{Upstream, serve_proxy};

@@ -41,15 +41,9 @@ pub struct Upstream {
     pub update_every: Option<Duration>,
 }
 
-/// Runs a gRPC proxy on a listener until `stop`.
-pub async fn serve_proxy(listener: Listener, upstream: Upstream, stop: CancellationToken) {
-    let access = BrowserAccess::of_flags(Vec::new(), Vec::new());
-    serve_proxy_as(listener, upstream, None, access, stop).await;
-}
-
-/// Like `serve_proxy`. With `advertised`, the member list names proxies instead of members.
-/// `access` admits web pages.
-pub fn serve_proxy_as(
+/// Runs a gRPC proxy on a listener until `stop`. With `advertised`, the member list names proxies
+/// instead of members. `access` admits web pages.
+pub fn serve_proxy(
     listener: Listener,
     upstream: Upstream,
     advertised: Option<ProxyMemberList>,

@@ -55,7 +55,6 @@ const REPLICA_ATTACH_POLL_EVERY: Duration = Duration::from_millis(200);
 impl Transport {
     /// Waits until this learner stops retrying because several snapshots in a row have failed to
     /// import, and returns the last error.
-    #[doc(hidden)]
     pub async fn gave_up_on_snapshots(&self) -> String {
         let failures = loop {
             if let Ok(local) = self.local_member() {
@@ -68,7 +67,6 @@ impl Transport {
 
     /// Registers a callback that frees disk space when a snapshot does not fit. The callback gets
     /// the number of bytes that must be free, and may block. The transport must be attached.
-    #[doc(hidden)]
     pub fn on_short_disk(&self, free_space: impl Fn(u64) + Send + Sync + 'static) {
         if let Ok(local) = self.local_member() {
             local.arrivals.room.free_space.lock().push(Arc::new(free_space));
@@ -76,7 +74,6 @@ impl Transport {
     }
 
     /// Waits until a snapshot is rejected for lack of disk space, and returns the missing bytes.
-    #[doc(hidden)]
     pub async fn refused_snapshot(&self) -> u64 {
         loop {
             let lacking =
@@ -91,14 +88,12 @@ impl Transport {
     }
 
     /// Whether a snapshot is being received, and so needs the disk's free space.
-    #[doc(hidden)]
     pub fn is_receiving_snapshot(&self) -> bool {
         self.local_member().is_ok_and(|local| local.arrivals.room.is_claimed())
     }
 
     /// Returns the size, in bytes, of the largest snapshot that fits into `free` bytes of disk
     /// space.
-    #[doc(hidden)]
     pub fn largest_snapshot(free: u64) -> u64 {
         room::largest_fitting_snapshot(free)
     }

@@ -8,8 +8,7 @@ use axum::Router;
 use axum::body::Body;
 use axum::routing::{MethodRouter, get, post};
 use bytes::{Bytes, BytesMut};
-use futures::stream::FuturesUnordered;
-use futures::{FutureExt as _, StreamExt as _};
+use futures::FutureExt as _;
 use http::{HeaderMap, Method, StatusCode};
 use prost::Message as _;
 use tokio::io::AsyncWriteExt as _;
@@ -26,7 +25,6 @@ use crate::net::client::{Client, request_builder};
 use crate::net::tls::{Authority, ClientTls, TlsOptions};
 use crate::transport::posts::{POSTS_IN_FLIGHT_MAX, QUEUED_MESSAGES_MAX};
 use crate::transport::probe::probe_once;
-use crate::transport::transport::CONCURRENT_VERSION_CHECKS_MAX;
 use crate::transport::urls::PeerUrls;
 use crate::transport::{Exclusion, codec, identity};
 use kat_core::replica::Peers as _;
@@ -73,9 +71,6 @@ fn unnamed(to: &TransportNode, from: u64, url: &str) -> HeaderMap {
     headers.remove(crate::net::version::KAT_VERSION_HEADER);
     headers
 }
-
-/// What a member of kat tells at `/version`, as far as others look at it.
-const KAT_VERSIONS: &str = r#"{"katformat":1}"#;
 
 /// Serves a route until the second value is dropped; the first one is the URL.
 async fn serve(path: &str, page: MethodRouter) -> (String, AbortOnDropHandle<()>) {
@@ -241,47 +236,23 @@ async fn an_import_ends_with_its_connection_and_with_the_member() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_sender_that_does_not_run_kat_is_refused() {
-    let (machines, members) = found(2).await;
+async fn a_sender_that_runs_no_kat_or_one_before_0_7_is_refused() {
+    let (machines, _) = found(2).await;
     let nodes = start(machines).await;
-    let ask = async |from: u64, url: &str| {
-        send(&nodes[0], unnamed(&nodes[0], from, url), heartbeat(from, 1)).await
+    let ask = async |release: Option<&'static str>| {
+        let mut headers = unnamed(&nodes[0], 9, "http://127.0.0.1:1");
+        let name = crate::net::version::KAT_VERSION_HEADER;
+        headers.extend(release.map(|release| (name, http::HeaderValue::from_static(release))));
+        send(&nodes[0], headers, heartbeat(9, 1)).await
     };
     let refused = (StatusCode::PRECONDITION_FAILED, "incompatible version".to_owned());
-    assert_eq!(ask(9, "http://127.0.0.1:1").await, refused);
-    let long = format!("{KAT_VERSIONS}{}", " ".repeat(1 << 20));
-    let (url, _server) = serve("/version", get(async || long)).await;
-    assert_eq!(ask(9, &url).await, refused);
-    // An older version of kat, which says it elsewhere.
-    assert_eq!(ask(9, &members[1].peer_ur_ls[0]).await.0, StatusCode::NO_CONTENT);
-    // The same as a learner with an empty store, which does not know its URLs.
-    assert_eq!(ask(2, "").await.0, StatusCode::NO_CONTENT);
-    stop(nodes).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn unknown_senders_are_asked_for_their_version_a_few_at_a_time() {
-    let (machines, _) = found(1).await;
-    let nodes = start(machines).await;
-    let asked = Arc::new(AtomicUsize::default());
-    let end = CancellationToken::new();
-    let count = Arc::clone(&asked);
-    let wait = end.clone();
-    let version = get(move || async move {
-        count.fetch_add(1, Ordering::Relaxed);
-        wait.cancelled().await;
-        KAT_VERSIONS
-    });
-    let (url, _server) = serve("/version", version).await;
-    let sending = |_| send(&nodes[0], unnamed(&nodes[0], 9, &url), heartbeat(9, 1));
-    let mut answers: FuturesUnordered<_> =
-        (0..CONCURRENT_VERSION_CHECKS_MAX + 4).map(sending).collect();
-    for _ in 0..4 {
-        assert_eq!(answers.next().await.unwrap().0, StatusCode::PRECONDITION_FAILED);
+    assert_eq!(ask(None).await, refused);
+    let (status, text) = ask(Some("0.6.0")).await;
+    assert_eq!(status, StatusCode::PRECONDITION_FAILED);
+    assert!(text.ends_with("first upgrade the members of 0.6.0 to 0.7.0"), "{text}");
+    for release in ["0.7.0", "0.10.0", "1.0.0"] {
+        assert_eq!(ask(Some(release)).await.0, StatusCode::NO_CONTENT, "{release}");
     }
-    end.cancel();
-    answers.collect::<Vec<_>>().await;
-    assert!(asked.load(Ordering::Relaxed) <= CONCURRENT_VERSION_CHECKS_MAX, "{asked:?}");
     stop(nodes).await;
 }
 

@@ -243,6 +243,7 @@ fn a_node_that_is_removed_during_a_roll_back_stays_out() {
         command.arg("--data-dir").arg(node.data_dir());
         command
     };
+    [&a, &b].iter().for_each(|node| crate::support::disk::prepare_roll_back(&node.data_dir()));
     let mut agents = [&a, &b].map(|node| node.spawn(&mut previous(node, &["run"])));
     until("node-c is removed", || {
         let mut remove = previous(&a, &["member", "remove", "node-c", "--confirm", "home"]);

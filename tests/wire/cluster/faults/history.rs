@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use kat::proto::mvccpb::KeyValue;
+use kat_proto::mvccpb::KeyValue;
 
 use crate::support::rng::Rng;
 use crate::support::simulator::{Answer, Call, Linear, Order, Value, Watches};

@@ -12,7 +12,7 @@ use etcd_client::{
     Client, Compare, CompareOp, Error, GetOptions, ResponseHeader, Txn, TxnOp, TxnOpResponse,
     WatchOptions, WatchResponse, WatchStream,
 };
-use kat::proto::mvccpb::KeyValue;
+use kat_proto::mvccpb::KeyValue;
 use parking_lot::Mutex;
 use tokio::runtime::{Builder, Runtime};
 use tokio::task::JoinHandle;

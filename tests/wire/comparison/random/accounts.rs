@@ -1,7 +1,7 @@
 //! Users, roles and logins of a [`Session`].
 
-use kat::proto::authpb::{Permission, UserAddOptions};
-use kat::proto::etcdserverpb::{
+use kat_proto::authpb::{Permission, UserAddOptions};
+use kat_proto::etcdserverpb::{
     AuthRoleAddRequest, AuthRoleDeleteRequest, AuthRoleGetRequest, AuthRoleGrantPermissionRequest,
     AuthRoleRevokePermissionRequest, AuthUserAddRequest, AuthUserChangePasswordRequest,
     AuthUserDeleteRequest, AuthUserGetRequest, AuthUserGrantRoleRequest, AuthUserRevokeRoleRequest,

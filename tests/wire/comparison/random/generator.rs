@@ -5,8 +5,8 @@
 
 use std::ops::{Deref, DerefMut};
 
-use kat::proto::etcdserverpb::compare::{CompareResult, TargetUnion};
-use kat::proto::etcdserverpb::{
+use kat_proto::etcdserverpb::compare::{CompareResult, TargetUnion};
+use kat_proto::etcdserverpb::{
     Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
     WatchCreateRequest,
 };

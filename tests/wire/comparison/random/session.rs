@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use kat::proto::authpb::Permission;
-use kat::proto::etcdserverpb::request_op::Request;
-use kat::proto::etcdserverpb::{
+use kat_proto::authpb::Permission;
+use kat_proto::etcdserverpb::request_op::Request;
+use kat_proto::etcdserverpb::{
     AlarmRequest, CompactionRequest, HashKvRequest, LeaseRevokeRequest, RangeRequest, RequestOp,
     ResponseHeader, TxnRequest, TxnResponse, WatchCreateRequest,
 };

@@ -8,9 +8,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use kat::proto::etcdserverpb::watch_request::RequestUnion;
-use kat::proto::etcdserverpb::{WatchCreateRequest, WatchResponse};
-use kat::proto::mvccpb::Event;
+use kat_proto::etcdserverpb::watch_request::RequestUnion;
+use kat_proto::etcdserverpb::{WatchCreateRequest, WatchResponse};
+use kat_proto::mvccpb::Event;
 use tokio::time::timeout;
 
 use super::super::requests::{cancel, create, progress, watch};

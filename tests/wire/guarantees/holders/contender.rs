@@ -5,7 +5,7 @@ use std::cell::Cell;
 use std::time::Duration;
 
 use futures::future::{BoxFuture, FutureExt as _, select_ok};
-use kat::proto::v3electionpb::LeaderKey;
+use kat_proto::v3electionpb::LeaderKey;
 use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;

@@ -1,14 +1,14 @@
 //! [`Queue`]: the calls of a lock or an election, behind one interface.
 
 use bytes::Bytes;
-use kat::proto::etcdserverpb::compare::{CompareTarget, TargetUnion};
-use kat::proto::etcdserverpb::request_op::Request;
-use kat::proto::etcdserverpb::{Compare, DeleteRangeRequest, RangeRequest, RequestOp, TxnRequest};
-use kat::proto::mvccpb::KeyValue;
-use kat::proto::v3electionpb::election_client::ElectionClient;
-use kat::proto::v3electionpb::{CampaignRequest, LeaderKey, ResignRequest};
-use kat::proto::v3lockpb::lock_client::LockClient;
-use kat::proto::v3lockpb::{LockRequest, UnlockRequest};
+use kat_proto::etcdserverpb::compare::{CompareTarget, TargetUnion};
+use kat_proto::etcdserverpb::request_op::Request;
+use kat_proto::etcdserverpb::{Compare, DeleteRangeRequest, RangeRequest, RequestOp, TxnRequest};
+use kat_proto::mvccpb::KeyValue;
+use kat_proto::v3electionpb::election_client::ElectionClient;
+use kat_proto::v3electionpb::{CampaignRequest, LeaderKey, ResignRequest};
+use kat_proto::v3lockpb::lock_client::LockClient;
+use kat_proto::v3lockpb::{LockRequest, UnlockRequest};
 use tonic::Status;
 
 use crate::guarantees::calls::{Connection, retry};
