@@ -2,18 +2,17 @@
 //!
 //! ```text
 //!   channel ── connector ─┬─ dial ── resolver
-//!                         └─ tls/ ── dns
+//!                         └─ tls/
 //! ```
 //!
-//! `dial.rs` opens TCP connections to hosts, whose names `resolver.rs` looks up. `dns.rs` queries
-//! name servers for SRV and PTR records. `io.rs` boxes a connection of any type, and `filter.rs`
-//! adds hooks to a connection. `http2.rs` has the HTTP/2 settings of all servers and clients. This
-//! crate is internal to `kat`, and has no stable interface.
+//! `dial.rs` opens TCP connections to hosts, whose names `resolver.rs` looks up. `io.rs` boxes a
+//! connection of any type, and `filter.rs` adds hooks to a connection. `http2.rs` has the HTTP/2
+//! settings of all servers and clients. This crate is internal to `kat`, and has no stable
+//! interface.
 
 pub mod channel;
 pub mod connector;
 pub mod dial;
-pub mod dns;
 pub mod filter;
 pub mod http2;
 pub mod io;

@@ -302,10 +302,10 @@ impl Tls {
         {
             crl::check_not_revoked(TlsFile::from_path(list), presented)?;
         }
-        if options.checks_address
+        if let Some(reverse) = options.address_check
             && let (Some(names), Some(address)) = (names, address)
         {
-            caller::check_peer_address(names, address).await?;
+            caller::check_peer_address(names, address, reverse).await?;
         }
         Ok(())
     }
@@ -444,7 +444,7 @@ mod tests {
         let authority = Authority::new();
         let strict = authority.member("server", "server");
         let client = ClientTls::new(&authority.member("client", "127.0.0.2")).unwrap();
-        let lax = TlsOptions { checks_address: false, ..strict.clone() };
+        let lax = TlsOptions { address_check: None, ..strict.clone() };
         let listed = TlsOptions { crl_file: Some("nowhere".into()), ..lax.clone() };
         let open = TlsOptions { ca_file: None, client_cert_auth: false, ..listed.clone() };
         assert!(!Tls::new(open.clone()).unwrap().needs_certificate());

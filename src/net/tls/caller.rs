@@ -9,8 +9,7 @@ use std::net::IpAddr;
 use futures::{FutureExt as _, StreamExt as _, stream};
 
 use super::names::CertificateNames;
-use super::options::BadTls;
-use super::reverse;
+use super::options::{BadTls, ReverseLookup};
 
 /// The maximum number of concurrent DNS lookups for one connection. Lookups run concurrently so
 /// that one slow name does not use up the handshake timeout.
@@ -21,6 +20,7 @@ const CONCURRENT_LOOKUPS_MAX: usize = 4;
 pub(super) async fn check_peer_address(
     names: &CertificateNames,
     address: IpAddr,
+    reverse: ReverseLookup,
 ) -> Result<(), BadTls> {
     let address = address.to_canonical();
     let CertificateNames { hosts, addresses, .. } = names;
@@ -32,7 +32,7 @@ pub(super) async fn check_peer_address(
         return Err(BadTls(names.mismatch_message(&address.to_string())));
     }
 
-    let mut lookups = vec![check_reverse_lookup(hosts, address).boxed()];
+    let mut lookups = vec![check_reverse_lookup(hosts, address, reverse).boxed()];
     // A wildcard cannot be resolved, so only the reverse lookup can match it.
     for host in hosts.iter().filter(|host| !host.starts_with("*.")) {
         lookups.push(check_host_resolves_to(host, address).boxed());
@@ -51,8 +51,12 @@ pub(super) async fn check_peer_address(
     Err(BadTls(format!("tls: \"{address}\" does not match any of DNSNames {hosts:?} ({reasons})")))
 }
 
-async fn check_reverse_lookup(hosts: &[String], address: IpAddr) -> Result<(), String> {
-    let found = reverse::lookup_host_names(address).await;
+async fn check_reverse_lookup(
+    hosts: &[String],
+    address: IpAddr,
+    reverse: ReverseLookup,
+) -> Result<(), String> {
+    let found = reverse(address).await;
     let found = found.map_err(|why| format!("reverse lookup of {address}: {why}"))?;
     if found.iter().any(|name| hosts.iter().any(|host| host_pattern_matches(host, name))) {
         return Ok(());
@@ -96,18 +100,17 @@ mod tests {
         );
     }
 
-    /// The host names here are numeric or wildcards, and the hosts file has 127.0.0.1. So no query
-    /// reaches a name server.
+    /// The host names here are numeric or wildcards, so no query reaches a name server.
     #[tokio::test]
     async fn a_peer_needs_one_name_or_address_that_fits() {
-        let hosts_file = std::fs::read_to_string("/etc/hosts").unwrap();
-        assert!(hosts_file.lines().any(|line| line.starts_with("127.0.0.1")));
+        let reverse: ReverseLookup = |_| Box::pin(async { Ok(vec!["a.example".to_owned()]) });
         let cases = [
             ("", "", true),
             ("", "127.0.0.1", true),
             ("", "127.0.0.2", false),
             ("*.test", "127.0.0.1", true),
             ("*.test", "", false),
+            ("*.example", "", true),
             ("127.0.0.2", "", false),
             ("127.0.0.2 127.0.0.1", "127.0.0.2", true),
         ];
@@ -117,10 +120,9 @@ mod tests {
                 addresses: address.parse().into_iter().collect(),
                 ..CertificateNames::default()
             };
-            let verdict = check_peer_address(&names, "::ffff:127.0.0.1".parse().unwrap()).await;
+            let verdict =
+                check_peer_address(&names, "::ffff:127.0.0.1".parse().unwrap(), reverse).await;
             assert_eq!(verdict.is_ok(), expected, "{names:?}");
         }
-        let loopback = IpAddr::from([127, 0, 0, 1]);
-        assert_eq!(check_reverse_lookup(&["localhost".to_owned()], loopback).await, Ok(()));
     }
 }

@@ -3,8 +3,8 @@
 //!
 //! ```text
 //!   TlsOptions     options.rs; flags.rs checks their files at the start
-//!    ├ Tls         accept.rs: listeners; then crl.rs (revocation), caller.rs and reverse.rs
-//!    │             (the peer's address), words.rs (the log)
+//!    ├ Tls         accept.rs: listeners; then crl.rs (revocation), caller.rs (the peer's
+//!    │             address), words.rs (the log)
 //!    └ ClientTls   connect.rs: connections to other members
 //!
 //!   own certificate   certificate.rs, private_key.rs
@@ -45,7 +45,6 @@ mod options;
 mod pem;
 mod policies;
 mod private_key;
-mod reverse;
 mod revocations;
 #[cfg(test)]
 mod samples;
@@ -66,7 +65,7 @@ pub use self::connect::ClientTls;
 pub use self::facts::CertificateFacts;
 pub use self::facts::{certified_key, is_p256_signature};
 pub use self::names::common_name;
-pub use self::options::{BadTls, TlsOptions, TlsVersion};
+pub use self::options::{BadTls, ReverseLookup, TlsOptions, TlsVersion};
 pub use self::pem::blocks as pem_blocks;
 pub use self::revocations::Verdict;
 pub use self::revocations::{OnRevoked, Revocations, RevokedCertificate};

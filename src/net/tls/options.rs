@@ -1,9 +1,16 @@
 //! [`TlsOptions`]: the TLS options of a listener, and their errors.
 
+use std::io;
+use std::net::IpAddr;
 use std::path::PathBuf;
+
+use futures::future::BoxFuture;
 
 use rustls::crypto::{CryptoProvider, ring};
 use rustls::{SupportedCipherSuite, SupportedProtocolVersion, version};
+
+/// Finds all host names of an address. Servers supply it, so that clients link no DNS library.
+pub type ReverseLookup = fn(IpAddr) -> BoxFuture<'static, io::Result<Vec<String>>>;
 
 /// The TLS options of a listener.
 #[derive(Clone, Debug)]
@@ -28,8 +35,8 @@ pub struct TlsOptions {
     /// Whether outgoing connections accept any server certificate. This is for members with
     /// self-signed certificates, which share no CA.
     pub trusts_all: bool,
-    /// Whether a client's certificate must be valid for the address that the client connects from.
-    pub checks_address: bool,
+    /// If set, a client's certificate must be valid for the address that the client connects from.
+    pub address_check: Option<ReverseLookup>,
     /// The oldest TLS version that is accepted.
     pub oldest: TlsVersion,
     /// The newest TLS version that is accepted.
@@ -52,7 +59,7 @@ impl Default for TlsOptions {
             allowed_names: Vec::new(),
             allowed_hosts: Vec::new(),
             trusts_all: false,
-            checks_address: false,
+            address_check: None,
             oldest: TlsVersion::V12,
             newest: TlsVersion::V13,
             suites: Vec::new(),

@@ -43,7 +43,7 @@ impl Authority {
             key_file: file("key"),
             ca_file: Some(self.folder.path().join("ca.pem")),
             client_cert_auth: true,
-            checks_address: true,
+            address_check: Some(|_| Box::pin(async { Ok(vec!["localhost".to_owned()]) })),
             rejection: "rejected connection on peer endpoint",
             ..TlsOptions::default()
         }

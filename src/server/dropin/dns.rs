@@ -6,10 +6,7 @@
 use futures::future::join_all;
 
 use kat_proto::endpoint::{Endpoint, Socket};
-use kat_wire::net::dns::{self, NameServers};
-
-/// The DNS record type SRV.
-const SRV_RECORD_TYPE: u16 = 33;
+use kat_wire::net::dns::{NameServers, Service};
 
 /// The DNS domain that has the SRV records of a cluster.
 #[derive(Clone, Debug)]
@@ -69,34 +66,16 @@ impl SrvDomain {
     }
 }
 
-/// Returns the SRV records of the first name in the resolver's search list that has any.
+/// Returns the SRV records of a name, sorted, without those that have no valid target.
 async fn query_srv_records(
     servers: &NameServers,
     query: &str,
     is_secure: bool,
 ) -> Result<Vec<SrvRecord>, String> {
-    let mut failure = None;
-    for name in servers.full_names(query) {
-        let asked = servers
-            .ask(&name, SRV_RECORD_TYPE, |response| dns::records::<6>(response, SRV_RECORD_TYPE));
-        match asked.await {
-            Ok(found) if !found.is_empty() => return parse_srv_answers(&found, is_secure),
-            Ok(_) => {}
-            Err(why) => failure = failure.or(Some(why)),
-        }
-    }
-    Err(failure.map_or_else(|| "no such host".to_owned(), |why| why.to_string()))
-}
-
-fn parse_srv_answers(
-    answers: &[([u8; 6], String)],
-    is_secure: bool,
-) -> Result<Vec<SrvRecord>, String> {
     let mut records = Vec::new();
-    for (numbers, target) in answers {
-        let Some(host) = srv_target_host(target) else { continue };
-        let [priority, weight, port] =
-            [0, 2, 4].map(|at| u16::from_be_bytes([numbers[at], numbers[at + 1]]));
+    let found = servers.services(query).await.map_err(|why| why.to_string())?;
+    for Service { target, port, priority, weight } in found {
+        let Some(host) = srv_target_host(&target) else { continue };
         let endpoint = Endpoint { is_secure, socket: Socket::Tcp(host, port) };
         records.push(SrvRecord { endpoint, priority, weight });
     }

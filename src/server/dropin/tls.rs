@@ -68,7 +68,7 @@ impl TlsSettings {
                 allowed_names: Vec::new(),
                 allowed_hosts: parse_allowed_names(flags, &format!("{name}-cert-allowed-hostname")),
                 trusts_all: false,
-                checks_address: false,
+                address_check: None,
                 oldest,
                 newest,
                 suites: suites.clone(),
@@ -82,7 +82,9 @@ impl TlsSettings {
         let client = side("client", "", "rejected connection on client endpoint");
         let mut peer = side("peer", "peer-", "rejected connection on peer endpoint");
         peer.options.allowed_names = parse_allowed_names(flags, "peer-cert-allowed-cn");
-        peer.options.checks_address = !flags.is_on("peer-skip-client-san-verification");
+        if !flags.is_on("peer-skip-client-san-verification") {
+            peer.options.address_check = Some(kat_wire::net::reverse::lookup_host_names);
+        }
         if !peer.options.allowed_names.is_empty() && !peer.options.allowed_hosts.is_empty() {
             let text = "--peer-cert-allowed-cn and --peer-cert-allowed-hostname are mutually \
                         exclusive";
