@@ -36,49 +36,31 @@ pub fn read_from(source: impl Read, bytes_max: u64) -> io::Result<Vec<u8>> {
 
 /// Reads a file of at most `bytes_max` bytes ([`read`]), and decodes it as UTF-8 or UTF-16 text
 /// ([`decode`]).
+#[cfg(feature = "text")]
 pub fn read_text(path: impl AsRef<Path>, bytes_max: u64) -> io::Result<String> {
     decode(&read(path, bytes_max)?)
 }
 
-/// Decodes text as editors and shells save it: UTF-8 or UTF-16, with or without a byte order mark,
-/// with LF, CRLF or CR line ends. The result has LF line ends and no byte order mark. Any other
-/// encoding fails with `InvalidData`.
+/// Decodes text as editors and shells save it: UTF-8, or UTF-16 with a byte order mark, with LF,
+/// CRLF or CR line ends. The result has LF line ends and no byte order mark. Anything else fails
+/// with `InvalidData`.
+#[cfg(feature = "text")]
 pub fn decode(bytes: &[u8]) -> io::Result<String> {
-    let text = match bytes {
-        [0xff, 0xfe, 0, 0, ..] | [0, 0, 0xfe, 0xff, ..] => {
-            return Err(invalid_data_error("the file is UTF-32 text: save it as UTF-8"));
-        }
-        // Without a byte order mark, zero bytes in the first two characters indicate UTF-16.
-        [0xff, 0xfe, ..] | [1..=0x7f, 0, 1..=0x7f, 0, ..] => utf16(bytes, u16::from_le_bytes)?,
-        [0xfe, 0xff, ..] | [0, 1..=0x7f, 0, 1..=0x7f, ..] => utf16(bytes, u16::from_be_bytes)?,
-        _ => decode_utf8(bytes)?,
+    let (text, encoding, is_malformed) = encoding_rs::UTF_8.decode(bytes);
+    let text = text.trim_start_matches('\u{feff}').replace("\r\n", "\n").replace('\r', "\n");
+
+    // A NUL would become a part of a password or a name.
+    let (wrong, what) = if is_malformed {
+        (char::REPLACEMENT_CHARACTER, format!("is not {} text", encoding.name()))
+    } else {
+        ('\0', "has a NUL character".to_owned())
     };
-    Ok(text.trim_start_matches('\u{feff}').replace("\r\n", "\n").replace('\r', "\n"))
+    let Some(at) = text.lines().position(|line| line.contains(wrong)) else { return Ok(text) };
+    let why = format!("line {} {what}: save the file as UTF-8", at + 1);
+    Err(io::Error::new(io::ErrorKind::InvalidData, why))
 }
 
-fn decode_utf8(bytes: &[u8]) -> io::Result<String> {
-    str::from_utf8(bytes).map(str::to_owned).map_err(|error| {
-        let line = bytes[..error.valid_up_to()].split(|byte| *byte == b'\n').count();
-        invalid_data_error(&format!("line {line} is not UTF-8 text: save the file as UTF-8"))
-    })
-}
-
-fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> io::Result<String> {
-    let (pairs, rest) = bytes.as_chunks::<2>();
-    let text: Result<String, _> = char::decode_utf16(pairs.iter().copied().map(unit)).collect();
-    match text {
-        Ok(text) if rest.is_empty() => Ok(text),
-        _ => Err(invalid_data_error(
-            "the file begins as UTF-16 text, but is not valid UTF-16: save it as UTF-8",
-        )),
-    }
-}
-
-fn invalid_data_error(text: &str) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, text)
-}
-
-#[cfg(test)]
+#[cfg(all(test, feature = "text"))]
 mod tests {
     use super::*;
 
@@ -98,13 +80,12 @@ mod tests {
     fn every_encoding_and_line_end_gives_the_same_text() {
         let clean = "a: é\nb: 𝄞\n";
         for end in ["\n", "\r\n", "\r"] {
-            for mark in ["", "\u{feff}"] {
-                let text = format!("{mark}{}", clean.replace('\n', end));
-                let little = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
-                let big = text.encode_utf16().flat_map(u16::to_be_bytes).collect();
-                for bytes in [text.into_bytes(), little, big] {
-                    assert_eq!(decode(&bytes).unwrap(), clean, "{bytes:?}");
-                }
+            let plain = clean.replace('\n', end);
+            let marked = format!("\u{feff}{plain}");
+            let little = marked.encode_utf16().flat_map(u16::to_le_bytes).collect();
+            let big = marked.encode_utf16().flat_map(u16::to_be_bytes).collect();
+            for bytes in [plain.into_bytes(), marked.into_bytes(), little, big] {
+                assert_eq!(decode(&bytes).unwrap(), clean, "{bytes:?}");
             }
         }
     }
@@ -113,9 +94,10 @@ mod tests {
     fn other_encodings_are_refused_with_the_cause() {
         for (bytes, cause) in [
             (&b"a\nb\xe9\n"[..], "line 2 is not UTF-8"),
-            (b"\xff\xfea\0b", "not valid UTF-16"),
-            (b"\xff\xfe\0\xd8", "not valid UTF-16"),
-            (b"\xff\xfe\0\0a\0\0\0", "UTF-32"),
+            (b"\xff\xfea\0b", "line 1 is not UTF-16LE"),
+            (b"\xff\xfe\0\xd8", "line 1 is not UTF-16LE"),
+            (b"\xff\xfe\0\0a\0\0\0", "save the file as UTF-8"),
+            (b"a\0b\0", "line 1 has a NUL"),
         ] {
             let refused = decode(bytes).unwrap_err();
             assert!(refused.to_string().contains(cause), "{refused}");
