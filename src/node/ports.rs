@@ -3,10 +3,11 @@
 //! A port in use is the most frequent reason why a node does not start, so the error
 //! names the process that uses it, if the kernel shows it.
 
-use std::fs;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 
+use procfs::net::{self, TcpState};
+use procfs::process::{FDTarget, all_processes};
 use rustix::net::sockopt::set_ip_freebind;
 use tokio::net::{TcpListener, TcpSocket};
 
@@ -188,9 +189,8 @@ fn is_missing_ipv6_loopback(address: SocketAddr, why: &io::Error) -> bool {
 }
 
 /// Returns how to stop a process. A killed `etcd.service` would return at the next boot.
-fn stop_advice(process: u32) -> String {
-    let groups = fs::read_to_string(format!("/proc/{process}/cgroup")).unwrap_or_default();
-    if groups.lines().any(|line| line.ends_with("/etcd.service")) {
+fn stop_advice(process: i32) -> String {
+    if kat_server::process::is_in_unit(process, "etcd.service") {
         return "if that etcd is given up: systemctl disable --now etcd".to_owned();
     }
     format!("stop that process: kill {process}")
@@ -227,32 +227,16 @@ fn bind_error(address: SocketAddr, why: &io::Error) -> Report {
 }
 
 /// Returns the id and name of the process that listens on a port, if this user may see it.
-fn process_on_port(port: u16) -> Option<(u32, String)> {
-    // In these tables, column 1 is the local address with a hex port, 3 the state, and 9 the inode.
-    let inode = ["/proc/net/tcp", "/proc/net/tcp6"].iter().find_map(|table| {
-        fs::read_to_string(table).ok()?.lines().skip(1).find_map(|line| {
-            let columns: Vec<&str> = line.split_whitespace().collect();
-            let (_, local) = columns.get(1)?.rsplit_once(':')?;
-            // State 0A is LISTEN.
-            if u16::from_str_radix(local, 16) != Ok(port) || columns.get(3) != Some(&"0A") {
-                return None;
-            }
-            columns.get(9).map(|inode| format!("socket:[{inode}]"))
-        })
-    })?;
+fn process_on_port(port: u16) -> Option<(i32, String)> {
+    let mut sockets = [net::tcp(), net::tcp6()].into_iter().flatten().flatten();
+    let socket =
+        sockets.find(|it| it.local_address.port() == port && it.state == TcpState::Listen)?;
 
-    // The owner of the socket has a file descriptor that links to its inode.
-    for process in fs::read_dir("/proc").ok()?.flatten() {
-        let name = process.file_name().to_string_lossy().into_owned();
-        let Ok(number) = name.parse::<u32>() else { continue };
-        let Ok(files) = fs::read_dir(process.path().join("fd")) else { continue };
-        let mut links = files.flatten().filter_map(|file| fs::read_link(file.path()).ok());
-        if links.any(|link| link.as_os_str() == inode.as_str()) {
-            let name = fs::read_to_string(process.path().join("comm")).unwrap_or_default();
-            return Some((number, name.trim().to_owned()));
-        }
-    }
-    None
+    let owner = all_processes().ok()?.flatten().find(|process| {
+        let mut files = process.fd().into_iter().flatten().flatten();
+        files.any(|file| matches!(file.target, FDTarget::Socket(inode) if inode == socket.inode))
+    })?;
+    Some((owner.pid, owner.stat().map(|stat| stat.comm).unwrap_or_default()))
 }
 
 #[cfg(test)]

@@ -14,7 +14,7 @@ const DEFAULT_ROUTE_PROBE_IPS: [IpAddr; 2] = [
     IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1)),
 ];
 
-const IPV4_ROUTES_PATH: &str = "/proc/net/route";
+/// `procfs` does not read this table, and `getifaddrs` lacks the flags of an address.
 const IPV6_ADDRESSES_PATH: &str = "/proc/net/if_inet6";
 
 /// An arbitrary port for connecting UDP sockets. No packet is sent to it.
@@ -126,12 +126,13 @@ pub(super) fn usable_addresses() -> Vec<(u32, IpAddr)> {
     all
 }
 
-/// Returns the interface index and the source address of each IPv4 route.
+/// Returns the interface index and the source address of each IPv4 route that is not link-local.
 fn ipv4_route_source_ips() -> Option<Vec<(u32, IpAddr)>> {
-    let routes = fs::read_to_string(IPV4_ROUTES_PATH).ok()?;
+    let routes = procfs::net::route().ok()?.into_iter();
     let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).ok()?;
-    let mut networks: Vec<_> = parse_route_networks(&routes)
-        .filter_map(|(interface, network)| Some((name_to_index(&socket, interface).ok()?, network)))
+    let mut networks: Vec<_> = routes
+        .filter(|route| !route.destination.is_link_local())
+        .filter_map(|route| Some((name_to_index(&socket, &route.iface).ok()?, route.destination)))
         .collect();
     networks.sort_unstable();
 
@@ -141,19 +142,6 @@ fn ipv4_route_source_ips() -> Option<Vec<(u32, IpAddr)>> {
         Some((interface, source_address_toward((host, ROUTE_PROBE_PORT).into())?))
     };
     Some(networks.into_iter().filter_map(source).collect())
-}
-
-/// Parses `/proc/net/route` into interface names and destinations, without link-local routes.
-fn parse_route_networks(routes: &str) -> impl Iterator<Item = (&str, Ipv4Addr)> {
-    // The first line has the names of the columns.
-    let rows = routes.lines().skip(1).filter_map(|line| {
-        let mut words = line.split_ascii_whitespace();
-        // The kernel prints the address's bytes as an integer in native byte order.
-        let interface = words.next()?;
-        let bytes = u32::from_str_radix(words.next()?, 16).ok()?;
-        Some((interface, Ipv4Addr::from(bytes.to_ne_bytes())))
-    });
-    rows.filter(|(_, network)| !network.is_link_local())
 }
 
 fn read_ipv6_addresses() -> Vec<InterfaceAddress> {
@@ -180,15 +168,6 @@ fn parse_if_inet6_line(line: &str) -> Option<InterfaceAddress> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn the_networks_of_a_machine_are_in_its_routes() {
-        let routes = "Iface\tDestination\tGateway \tFlags\n\
-                      eth1\t0000FEA9\t00000000\t0001\n\
-                      eth0\t000200C0\t00000000\t0001\n";
-        let found: Vec<_> = parse_route_networks(routes).collect();
-        assert_eq!(found, [("eth0", Ipv4Addr::new(192, 0, 2, 0))]);
-    }
 
     #[test]
     fn a_temporary_address_gives_way_to_the_stable_one_of_its_network() {

@@ -15,6 +15,7 @@ use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use procfs::LockType;
 use rustix::fs::FlockOperation::{self, NonBlockingLockExclusive, NonBlockingLockShared};
 use rustix::fs::flock;
 
@@ -160,14 +161,12 @@ fn create_lock_file(directory: &Path) -> Result<File, Report> {
 
 /// Returns the ID of the process that holds a file's lock, from `/proc/locks` (`proc_locks(5)`).
 fn lock_holder_pid(path: &Path) -> Option<u32> {
-    let inode = format!(":{}", fs::metadata(path).ok()?.ino());
-    fs::read_to_string("/proc/locks").ok()?.lines().find_map(|line| {
-        let words: Vec<_> = line.split_whitespace().collect();
-        let [_, "FLOCK", _, _, process, file, ..] = words[..] else { return None };
-        // On btrfs and overlayfs the list has another device than `stat`.
-        let pid = process.parse().ok()?;
-        (file.ends_with(&inode) && may_have_file_open(pid, path)).then_some(pid)
-    })
+    // On btrfs and overlayfs the list has another device than `stat`.
+    let inode = fs::metadata(path).ok()?.ino();
+    let locks = procfs::locks().ok()?.into_iter();
+    let locks = locks.filter(|lock| lock.lock_type == LockType::FLock && lock.inode == inode);
+    let mut holders = locks.filter_map(|lock| u32::try_from(lock.pid?).ok());
+    holders.find(|process| may_have_file_open(*process, path))
 }
 
 /// Returns whether a process may have a file open. `true` for another user's process, whose files

@@ -8,8 +8,9 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf, absolute};
 
 use super::data_dir::{MEMBER, is_mount_point};
-use super::sandbox::{check_sandbox, is_bound_to_itself, read_mounts};
+use super::sandbox::{check_sandbox, is_bound_to_itself};
 use crate::errors::{Kind, Report, quoted};
+use crate::process::mount_table::{read_mounts, unescape};
 use kat_core::engine::planted;
 use kat_proto::small_file;
 
@@ -119,7 +120,7 @@ fn find_absent_mount(
         .into_iter()
         // Resolving the path of an unrelated share would block while its server is down.
         .filter(|(path, _)| {
-            directory.starts_with(path) || !mounted.iter().any(|mount| mount.path == *path)
+            directory.starts_with(path) || !mounted.iter().any(|mount| mount.mount_point == *path)
         })
         .map(|(path, file)| (canonicalize_existing_part(&path), MountEvidence::Listed(file)));
     // `seen` is a mount point that was recorded earlier; the command deletes that record.
@@ -196,6 +197,7 @@ fn configured_mount_points() -> Vec<(PathBuf, PathBuf)> {
         .collect()
 }
 
+/// `procfs` reads only the kernel's strict form of this format: no comments, and six fields.
 fn parse_fstab_mount_points(text: &str) -> Vec<PathBuf> {
     let lines = text.lines().filter(|line| !line.trim_start().starts_with('#'));
     let paths = lines.filter_map(|line| {
@@ -204,8 +206,7 @@ fn parse_fstab_mount_points(text: &str) -> Vec<PathBuf> {
         // A directory that is bound to itself, for other mount options, has no disk.
         words.next().filter(|path| *path != source)
     });
-    let unescaped = |path: &str| path.replace("\\040", " ").replace("\\011", "\t").into();
-    paths.filter(|path| path.starts_with('/')).map(unescaped).collect()
+    paths.filter(|path| path.starts_with('/')).map(|path| unescape(path).into()).collect()
 }
 
 fn parse_unit_mount_point(text: &str) -> Option<PathBuf> {

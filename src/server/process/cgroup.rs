@@ -4,9 +4,13 @@
 //! part of a hierarchy is mounted where: a container sees its own group as the root. The limits of
 //! all groups above also apply, so the lowest counts. Nothing is written.
 
-use std::fs;
+use std::fmt::Display;
 use std::path::{Component, Path, PathBuf};
 
+use procfs::process::MountInfo;
+use procfs::{FromRead as _, ProcessCGroup, ProcessCGroups};
+
+use super::mount_table::read_mounts;
 use kat_proto::small_file::{SECRET_BYTES_MAX, read_text};
 
 /// The default mount points of cgroup file systems. They are read even if `mountinfo` lists no
@@ -29,48 +33,29 @@ pub(crate) struct Cgroups {
 impl Cgroups {
     /// Finds the cgroups of this process.
     pub(crate) fn of_current_process() -> Cgroups {
-        let read = |path| String::from_utf8_lossy(&fs::read(path).unwrap_or_default()).into_owned();
-        Cgroups::parse(
-            &read("/proc/self/cgroup"),
-            &read("/proc/self/mountinfo"),
-            &DEFAULT_CGROUP_MOUNT_POINTS,
-        )
+        Cgroups::new(&groups_of("self"), &read_mounts(), &DEFAULT_CGROUP_MOUNT_POINTS)
     }
 
-    /// Finds the cgroups that can limit memory, from the texts of `/proc/self/cgroup` (`groups`)
-    /// and `mountinfo` (`mounts`). `usual` lists mount points that are tried in any case.
-    fn parse(groups: &str, mounts: &str, usual: &[&str]) -> Cgroups {
-        let has_memory = |list: &str| list.split(',').any(|name| name == "memory");
+    /// Finds the `groups` that can limit memory. `usual` lists mount points that are tried in any
+    /// case.
+    fn new(groups: &[ProcessCGroup], mounts: &[MountInfo], usual: &[&str]) -> Cgroups {
         let mut places = Vec::new();
-        for line in groups.lines() {
-            let [_, controllers, group] = line.splitn(3, ':').collect::<Vec<_>>()[..] else {
-                continue;
-            };
-
+        for ProcessCGroup { controllers, pathname, .. } in groups {
             // A group outside the namespace begins with `/..`, and no mount shows it.
             let is_v2 = controllers.is_empty();
-            let group = Path::new(group);
+            let group = Path::new(pathname);
             let is_outside = group.components().any(|part| part == Component::ParentDir);
-            if is_outside || !(is_v2 || has_memory(controllers)) {
+            if is_outside || !(is_v2 || controllers.iter().any(|name| name == "memory")) {
                 continue;
             }
 
-            let mounted = mounts.lines().filter_map(|line| {
-                // Before the dash, the fourth and fifth fields are the mount's root and mount
-                // point. After it come the file system's type, its source and its options.
-                let (mount, system) = line.split_once(" - ")?;
-                let mut mount = mount.split(' ').skip(3);
-                let mut system = system.split(' ');
-                let is_wanted = match system.next()? {
-                    "cgroup2" => is_v2,
-                    "cgroup" => !is_v2 && has_memory(system.nth(1)?),
-                    _ => false,
-                };
-                let root = unescape_mountinfo_path(mount.next()?);
-                let point = unescape_mountinfo_path(mount.next()?);
-                is_wanted.then_some((root, point))
+            let mounted = mounts.iter().filter(|mount| match &*mount.fs_type {
+                "cgroup2" => is_v2,
+                "cgroup" => !is_v2 && mount.super_options.contains_key("memory"),
+                _ => false,
             });
-            let assumed = usual.iter().map(|point| (PathBuf::from("/"), PathBuf::from(point)));
+            let mounted = mounted.map(|mount| (&*mount.root, mount.mount_point.clone()));
+            let assumed = usual.iter().map(|point| ("/", PathBuf::from(point)));
             for (root, point) in mounted.chain(assumed) {
                 places.extend(group.strip_prefix(root).map(|below| (point, below.to_owned())));
             }
@@ -107,15 +92,21 @@ fn read_memory_limits(group: &Path, is_own: bool) -> Vec<u64> {
     texts.iter().map(|text| text.trim()).chain(above).filter_map(|it| it.parse().ok()).collect()
 }
 
-/// Decodes a path from `/proc/self/mountinfo`, which writes space, tab, newline and backslash as
-/// octal escapes.
-fn unescape_mountinfo_path(path: &str) -> PathBuf {
-    let escapes = [("\\040", " "), ("\\011", "\t"), ("\\012", "\n"), ("\\134", "\\")];
-    escapes.iter().fold(path.to_owned(), |path, (from, to)| path.replace(from, to)).into()
+/// Returns the cgroups of a process, which is a number or `self`; none if they are hidden.
+fn groups_of(process: impl Display) -> Vec<ProcessCGroup> {
+    ProcessCGroups::from_file(format!("/proc/{process}/cgroup")).map_or(Vec::new(), |all| all.0)
+}
+
+/// Returns whether a process, which is a number or `self`, belongs to a systemd unit.
+pub fn is_in_unit(process: impl Display, unit: &str) -> bool {
+    groups_of(process).iter().any(|group| Path::new(&group.pathname).ends_with(unit))
 }
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
+    use super::super::mount_table::parse_mount;
     use super::*;
 
     const V2: &str = "30 24 0:26 / POINT rw shared:4 - cgroup2 cgroup2 rw,nsdelegate";
@@ -130,7 +121,8 @@ mod tests {
             fs::write(point.join(path), format!("{text}\n")).unwrap();
         }
         let mounts = mount.replace("POINT", &point.to_str().unwrap().replace(' ', "\\040"));
-        Cgroups::parse(groups, &mounts, &[]).memory_limit()
+        let groups = ProcessCGroups::from_read(groups.as_bytes()).ok()?.0;
+        Cgroups::new(&groups, parse_mount(&mounts).as_slice(), &[]).memory_limit()
     }
 
     #[test]

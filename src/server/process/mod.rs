@@ -5,7 +5,8 @@
 //! - `notify.rs`: reports readiness to systemd.
 //! - `open_files.rs`: raises the open file limit.
 //! - `blocking.rs`: keeps a wait for a disk from stopping other tasks.
-//! - `cgroup.rs`: finds the memory limit.
+//! - `cgroup.rs`: finds the memory limit, and the unit of a process.
+//! - `mount_table.rs`: the mounts of this process.
 //! - `due.rs`: a deadline on both the monotonic clock and the wall clock.
 //! - `panic.rs`: logs a panic and exits the process.
 //! - `priority.rs`: lowers the priority of background threads.
@@ -16,6 +17,7 @@ mod blocking;
 mod cgroup;
 mod default_action;
 mod due;
+pub(crate) mod mount_table;
 mod notify;
 mod open_files;
 mod panic;
@@ -26,6 +28,7 @@ mod signals;
 
 pub use blocking::may_block;
 pub(crate) use cgroup::Cgroups;
+pub use cgroup::is_in_unit;
 pub use default_action::{exit_on_signals, take_over_signals};
 pub use due::Deadline;
 pub use notify::notify;

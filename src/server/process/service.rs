@@ -39,8 +39,7 @@ fn is_installed() -> bool {
 
 /// Returns whether this process belongs to the service.
 pub fn is_inside_service() -> bool {
-    let groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
-    groups.lines().any(|line| Path::new(line).ends_with(SERVICE_UNIT))
+    super::is_in_unit("self", SERVICE_UNIT)
 }
 
 /// Returns how to hand a data directory's node to the service, if that is installed and unused.
