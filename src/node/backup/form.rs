@@ -1,7 +1,10 @@
 //! Recognises the format of a file by its first bytes. File names are not trusted: downloads and
 //! pipes have no meaningful names.
+//!
+//! The table is ours because each row has its advice, and because the crate `infer` knows neither
+//! bbolt nor encrypted files.
 
-use super::tar_entry::is_tar_header;
+use super::tar_input::as_tar_header;
 
 /// The number of bytes that [`FileFormat::detect`] needs: one tar header.
 pub(super) const FORMAT_DETECTION_BYTES: usize = 512;
@@ -92,7 +95,7 @@ impl FileFormat {
 
         // Check this before `UNSUPPORTED_FORMATS`: a tar archive begins with a file name, which may
         // be any text.
-        if bytes_at(head, TAR_MAGIC_OFFSET) == Some(*b"ustar") || is_tar_header(head) {
+        if bytes_at(head, TAR_MAGIC_OFFSET) == Some(*b"ustar") || as_tar_header(head).is_some() {
             return FileFormat::Tar;
         }
 

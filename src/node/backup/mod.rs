@@ -4,7 +4,7 @@
 //!   save      schedule.rs, routes.rs ─ write.rs, download.rs ─ partial.rs ─ check.rs
 //!   list      directory.rs ─ claims.rs ─ names.rs
 //!   delete    retention.rs, reclaim.rs
-//!   read      input.rs ─ unpack.rs ─ form.rs ─ tar_entry.rs
+//!   read      input.rs ─ unpack.rs ─ form.rs ─ tar_input.rs
 //!   restore   keys.rs, revision.rs, destination.rs ─ swap.rs
 //! ```
 //!
@@ -37,7 +37,7 @@ pub(super) mod revision;
 pub(super) mod routes;
 mod schedule;
 pub(super) mod swap;
-mod tar_entry;
+mod tar_input;
 mod unpack;
 pub(super) mod write;
 

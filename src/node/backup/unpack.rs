@@ -16,7 +16,7 @@ use rawzip::{CompressionMethod, MAX_CENTRAL_DIRECTORY_RECORD_SIZE, ZipArchive};
 
 use super::form::{FORMAT_DETECTION_BYTES, FileFormat, UnsupportedFormat};
 use super::progress::Progress;
-use super::tar_entry::{next_entry, truncated_tar_error};
+use super::tar_input::{TarBounds, as_tar_header, skip_pax_sparse_file};
 use crate::space::total_and_free_bytes;
 use kat_proto::units;
 
@@ -112,6 +112,10 @@ impl<'a> Unpacker<'a> {
                 Err(limit_exceeded_error(&format!("{NESTING_DEPTH_MAX} layers")))
             }
             FileFormat::Gzip => self.unpack_gzip(&mut input, depth + 1),
+            // The crate `tar` refuses GNU tar's volume label, whose size is blank.
+            FileFormat::Tar if as_tar_header(&head).is_some_and(is_volume_label) => {
+                self.unpack_tar(input.into_inner().1, depth + 1)
+            }
             FileFormat::Tar => self.unpack_tar(&mut input, depth + 1),
             FileFormat::Zip => {
                 // The directory of a zip archive is at its end.
@@ -133,16 +137,21 @@ impl<'a> Unpacker<'a> {
 
     fn unpack_tar(&mut self, input: &mut dyn Read, depth: usize) -> UnpackResult {
         let mut choice = SnapshotSelector::default();
-        while let Some(entry) = next_entry(input)? {
+        let bounds = TarBounds::new();
+        let mut archive = tar::Archive::new(bounds.reader(input, self.progress));
+        for entry in archive.entries()? {
             self.count_entry()?;
-            let name = lossy_string(&entry.name);
-            let mut stored = input.take(entry.stored_bytes);
-            let found = self.unpack_stream(&mut entry.into_content_reader(&mut stored), depth);
-            choice.add_entry(name, found)?;
-            self.discard_rest(&mut stored)?;
-            if stored.limit() > 0 {
-                return Err(truncated_tar_error().into());
+            let mut entry = entry.map_err(|why| bounds.explain(&why))?;
+            let stored_bytes = bounds.admit(&entry)?;
+            let found = if skip_pax_sparse_file(&mut entry)? {
+                Err(UnpackError::NoSnapshot)
+            } else {
+                self.unpack_stream(&mut entry, depth)
+            };
+            if matches!(found, Err(UnpackError::Foreign(_) | UnpackError::NoSnapshot)) {
+                self.count_skipped(stored_bytes)?;
             }
+            choice.add_entry(lossy_string(&entry.path_bytes()), found)?;
         }
         choice.into_snapshot()
     }
@@ -187,16 +196,24 @@ impl<'a> Unpacker<'a> {
         Ok(())
     }
 
-    /// Discards the rest of the input, counting the bytes against `SKIPPED_BYTES_MAX`.
+    /// Counts bytes against `SKIPPED_BYTES_MAX`.
+    fn count_skipped(&mut self, bytes: u64) -> Result<(), UnpackError> {
+        self.skipped_bytes = self.skipped_bytes.saturating_add(bytes);
+        if self.skipped_bytes > SKIPPED_BYTES_MAX {
+            let limit = format!("{} of other data", units::size(SKIPPED_BYTES_MAX));
+            return Err(limit_exceeded_error(&limit));
+        }
+        Ok(())
+    }
+
     fn discard_rest(&mut self, input: &mut dyn Read) -> Result<(), UnpackError> {
-        while self.skipped_bytes <= SKIPPED_BYTES_MAX {
+        loop {
             self.progress.advance(0)?;
             match io::copy(&mut input.take(COPY_CHUNK_BYTES), &mut io::sink())? {
                 0 => return Ok(()),
-                bytes => self.skipped_bytes += bytes,
+                bytes => self.count_skipped(bytes)?,
             }
         }
-        Err(limit_exceeded_error(&format!("{} of other data", units::size(SKIPPED_BYTES_MAX))))
     }
 
     /// Copies the input into a temporary file. `expected` is a size hint in bytes, for choosing the
@@ -242,6 +259,10 @@ impl<'a> Unpacker<'a> {
 
 fn limit_exceeded_error(limit: &str) -> UnpackError {
     UnpackError::Unsupported(format!("the archive has more than {limit}"))
+}
+
+fn is_volume_label(header: &tar::Header) -> bool {
+    header.entry_type().as_byte() == b'V'
 }
 
 fn lossy_string(name: &[u8]) -> String {

@@ -150,11 +150,9 @@ fn archives_are_read_as_their_programs_write_them() {
         ("tar -cS --format=gnu -V label soft hole ${LONG%/*}", &long),
         ("tar -c -g increments ${LONG%/*}", &long),
         ("tar -c --format=posix -V label --pax-option='comment:=a\n\nb' $LONG", &long),
-        ("tar -cS --format=posix --sparse-version=0.0 s.db text", "s.db"),
-        ("tar -cS --format=posix --sparse-version=0.1 $LONG text", &long),
-        ("tar -czS --format=posix --sparse-version=1.0 hole $LONG text", &long),
-        ("bsdtar -cf - hole s.db link soft", "s.db"),
-        ("bsdtar -czf - --format=pax $LONG", &long),
+        ("tar -cS --format=posix hole whole text", "whole"),
+        ("bsdtar -cf - --no-read-sparse s.db link soft", "s.db"),
+        ("bsdtar -czf - --format=pax hole whole", "whole"),
         ("bsdtar -cf - --format=zip text s.db", "s.db"),
         ("pax -w text $LONG", &long),
         ("pax -w -x tar text s.db", "s.db"),
@@ -171,21 +169,12 @@ fn archives_are_read_as_their_programs_write_them() {
         let half = &output.stdout[..unpadded / 2];
         assert!(matches!(unpack(half), Err(UnpackError::Read(_))), "{line}");
     }
+    for version in ["0.0", "0.1", "1.0"] {
+        let line = format!("tar -cS --format=posix --sparse-version={version} whole s.db");
+        let failed = format!("{:?}", unpack(&*shell(&line).stdout).err());
+        assert!(failed.contains("a sparse file in the pax format"), "{version}: {failed}");
+    }
     assert!(shell("tar -cM -L 600 -f one -f two -f three whole").status.success());
     let later = File::open(folder.path().join("two")).unwrap();
     assert!(matches!(unpack(later), Err(UnpackError::Unsupported(_))));
-}
-
-#[test]
-fn a_sparse_map_must_fit_its_data() {
-    for map in ["0,2,1,2", "0,3", "0,2,9,2", "0,2,18446744073709551615,2", "0,x"] {
-        let mut builder = tar::Builder::new(Vec::new());
-        let records = [("GNU.sparse.size", &b"10"[..]), ("GNU.sparse.map", map.as_bytes())];
-        builder.append_pax_extensions(records).unwrap();
-        let mut header = tar::Header::new_ustar();
-        header.set_size(4);
-        builder.append_data(&mut header, "a", &b"abcd"[..]).unwrap();
-        let failed = format!("{:?}", unpack(&*builder.into_inner().unwrap()).unwrap_err());
-        assert!(failed.contains("is malformed"), "{map}: {failed}");
-    }
 }
