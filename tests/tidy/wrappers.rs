@@ -46,7 +46,7 @@ pub(super) const WRAPPERS: &[(&str, &[&str])] = &[
         "axum",
         &["src/wire/api/", "src/wire/transport/", "src/wire/net/", "src/server/", "src/node/"],
     ),
-    ("saphyr_parser", &["src/server/config/"]),
+    ("serde_saphyr", &["src/server/config/"]),
     ("hickory_proto", &["src/wire/net/dns"]),
     ("age", &["src/archive/codec.rs"]),
     ("lz4", &["src/core/store/rows/codec.rs"]),

@@ -3,7 +3,7 @@
 //! Anchors, aliases, merge keys, tags and further documents are refused, but not a closing `---`.
 //! The tree is built without recursion, and its depth is limited.
 
-use saphyr_parser::{Event, Marker, Parser, ScalarStyle};
+use serde_saphyr::granit_parser::{Event, Marker, Parser, options};
 
 use super::diagnose::{Problem, ProblemKind, SourceSpan};
 use super::value::{YamlContent, YamlMapEntry, YamlValue};
@@ -16,9 +16,8 @@ type OpenCollection = (YamlValue, Option<(String, SourceSpan)>);
 
 /// Parses a text that has exactly one YAML document.
 pub(super) fn parse(text: &str) -> Result<YamlValue, Problem> {
-    let text = &replace_tabs_after_colons(text);
     let lines: Vec<&str> = text.split('\n').collect();
-    let mut parser = Parser::new_from_str(text);
+    let mut parser = Parser::new_from_str_with_options(text, options! { emit_anchor_events: true });
     let mut open: Vec<OpenCollection> = Vec::new();
     let mut document = None;
     let mut document_start = SourceSpan::default();
@@ -26,48 +25,44 @@ pub(super) fn parse(text: &str) -> Result<YamlValue, Problem> {
     while let Some(event) = parser.next_event() {
         let (event, span) = event.map_err(|error| {
             let place = to_source_span(*error.marker(), *error.marker(), &lines);
-            let problem = syntax_problem(place, "the file is not valid YAML", error.info());
+            let problem = syntax_problem(place, "the file is not valid YAML", &error.info());
             Problem { why: guess_syntax_error_cause(text), ..problem }
         })?;
+        if let Some(tag) = span.tag_start {
+            return Err(unsupported_feature_problem(to_source_span(tag, span.end, &lines), "tags"));
+        }
         let place = to_source_span(span.start, span.end, &lines);
 
         // `begun` is a list or a mapping that this event opens. All other events end the round.
         let begun = match event {
-            Event::DocumentStart(_) => {
+            Event::DocumentStart { .. } => {
                 document_start = place;
                 continue;
             }
             // An empty or null document does not count as a document.
-            Event::Scalar(text, ScalarStyle::Plain, ..)
-                if open.is_empty() && ["", "~"].contains(&&*text) =>
+            Event::Scalar { value, style, .. }
+                if open.is_empty() && style.is_plain() && ["", "~"].contains(&&*value) =>
             {
                 continue;
             }
-            Event::Scalar(..) | Event::SequenceStart(..) | Event::MappingStart(..)
+            Event::Scalar { .. } | Event::SequenceStart { .. } | Event::MappingStart { .. }
                 if document.is_some() =>
             {
                 let what = "the file has more than one YAML document";
                 return Err(syntax_problem(document_start, what, "only one is accepted"));
             }
-            Event::Alias(_) => return Err(unsupported_feature_problem(place, "aliases")),
-            Event::Scalar(text, style, anchor, tag) => {
-                refuse_anchor_or_tag(anchor, tag.is_some(), place)?;
-                let quoted = style != ScalarStyle::Plain;
-                let body = YamlContent::Scalar { text: text.into_owned(), quoted };
+            Event::Anchor { .. } => return Err(unsupported_feature_problem(place, "anchors")),
+            Event::Alias { .. } => return Err(unsupported_feature_problem(place, "aliases")),
+            Event::Scalar { value, style, .. } => {
+                let quoted = !style.is_plain();
+                let body = YamlContent::Scalar { text: value.into_owned(), quoted };
                 let value = YamlValue { place, body };
-                // A scalar with an empty span is a value that was left out, as in `key:`.
-                add_to_parent(&mut open, &mut document, value, span.is_empty())?;
+                add_to_parent(&mut open, &mut document, value, style.is_omitted())?;
                 continue;
             }
-            Event::SequenceStart(anchor, tag) => {
-                refuse_anchor_or_tag(anchor, tag.is_some(), place)?;
-                YamlContent::List(Vec::new())
-            }
-            Event::MappingStart(anchor, tag) => {
-                refuse_anchor_or_tag(anchor, tag.is_some(), place)?;
-                YamlContent::Map(Vec::new())
-            }
-            Event::SequenceEnd | Event::MappingEnd => {
+            Event::SequenceStart { .. } => YamlContent::List(Vec::new()),
+            Event::MappingStart { .. } => YamlContent::Map(Vec::new()),
+            Event::SequenceEnd { .. } | Event::MappingEnd { .. } => {
                 if let Some((value, _)) = open.pop() {
                     add_to_parent(&mut open, &mut document, value, false)?;
                 }
@@ -103,38 +98,6 @@ pub(super) fn guess_syntax_error_cause(text: &str) -> Option<String> {
         };
         Some(format!("line {number} {cause}"))
     })
-}
-
-/// Replaces a tab after a colon by a space, except inside quotes and block scalars. YAML allows
-/// the tab, but the parser refuses it.
-pub(super) fn replace_tabs_after_colons(text: &str) -> String {
-    let spaced = text.replace(":\t", ": ");
-    if spaced == text {
-        return spaced;
-    }
-
-    let chars = |text: &str| -> Vec<Vec<char>> {
-        text.split('\n').map(|line| line.chars().collect()).collect()
-    };
-    let original = chars(text);
-    let mut lines = chars(&spaced);
-
-    // The parser finds the quoted and block scalars in the spaced text, and these get their tabs
-    // back.
-    for (event, span) in Parser::new_from_str(&spaced).map_while(Result::ok) {
-        if !matches!(event, Event::Scalar(_, style, ..) if style != ScalarStyle::Plain) {
-            continue;
-        }
-        let start = span.start;
-        let end = span.end;
-        for line in start.line().max(1)..=end.line().min(lines.len()) {
-            let length = lines[line - 1].len();
-            let to = if line == end.line() { end.col().min(length) } else { length };
-            let from = if line == start.line() { start.col().min(to) } else { 0 };
-            lines[line - 1][from..to].copy_from_slice(&original[line - 1][from..to]);
-        }
-    }
-    lines.iter().map(String::from_iter).collect::<Vec<_>>().join("\n")
 }
 
 /// Adds a complete value to the innermost open list or mapping, or makes it the document.
@@ -175,16 +138,6 @@ fn add_to_parent(
     Ok(())
 }
 
-fn refuse_anchor_or_tag(anchor: usize, has_tag: bool, place: SourceSpan) -> Result<(), Problem> {
-    if anchor > 0 {
-        return Err(unsupported_feature_problem(place, "anchors"));
-    }
-    if has_tag {
-        return Err(unsupported_feature_problem(place, "tags"));
-    }
-    Ok(())
-}
-
 fn unsupported_feature_problem(place: SourceSpan, what: &str) -> Problem {
     syntax_problem(place, &format!("YAML {what} are not accepted"), "write the value out")
 }
@@ -219,7 +172,7 @@ mod tests {
             ("? [a]\n: 1\n", "1:3: a key must be a word"),
             ("", "1:1: the file is empty"),
             ("# only prose\n", "1:1: the file is empty"),
-            ("a: [1\n", "2:1: the file is not valid YAML"),
+            ("a: [1\n", "1:4: the file is not valid YAML"),
             (&"[".repeat(50), "1:17: the file nests too deeply"),
             (&"- ".repeat(1000), "1:33: the file nests too deeply"),
         ] {
@@ -245,7 +198,6 @@ mod tests {
     fn a_tab_after_a_colon_and_a_closing_line_change_nothing() {
         let clean = parse("é: b\nc: {d: 'e:\tf', g: h}\n").unwrap();
         assert_eq!(parse("é:\tb\nc:\t{d:\t'e:\tf', g:\th}\n---\n# end\n").unwrap(), clean);
-        assert_eq!(replace_tabs_after_colons("a:\t'b:\tc'"), "a: 'b:\tc'");
     }
 
     #[test]
