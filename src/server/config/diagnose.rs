@@ -7,6 +7,7 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
+use annotate_snippets::{AnnotationKind, Group, Level, Renderer, Snippet};
 use serde_json::json;
 
 use kat_proto::report::{Report, quoted};
@@ -14,8 +15,8 @@ use kat_proto::report::{Report, quoted};
 /// The maximum number of problems in a report. Further problems are only counted.
 pub(super) const REPORTED_PROBLEMS_MAX: usize = 20;
 
-/// The maximum number of characters of a source line that are shown around its carets.
-const EXCERPT_CHARS_MAX: usize = 120;
+/// The width to which a source line is cut around its carets.
+const EXCERPT_COLUMNS_MAX: usize = 120;
 
 /// A kind of configuration error: its stable error code, and the exit code that it causes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -228,38 +229,24 @@ fn write_labeled_excerpt(
     labels: &[(SourceSpan, String)],
     lines: &[&str],
 ) -> fmt::Result {
+    // One snippet for each line: the lines between two labels may hold a secret.
     let shown: BTreeSet<usize> = labels.iter().map(|(place, _)| place.line).collect();
-    let gutter = shown.last().map_or(1, |line| line.to_string().len());
-    writeln!(f, " {:gutter$} |", "")?;
+    let snippets = shown.into_iter().map(|line| {
+        let text = replace_unprintable(lines.get(line - 1).copied().unwrap_or(""));
+        let offset = |column| text.char_indices().nth(column - 1).map_or(text.len(), |(at, _)| at);
+        let here = labels.iter().filter(|(place, _)| place.line == line);
+        let marks = Vec::from_iter(here.map(|(place, hint)| {
+            let is_primary = *place == labels[0].0;
+            let kind = if is_primary { AnnotationKind::Primary } else { AnnotationKind::Context };
+            let mark = kind.span(offset(place.column)..offset(place.column + place.width));
+            mark.label((!hint.is_empty()).then(|| replace_unprintable(hint)))
+        }));
+        Snippet::source(text).line_start(line).annotations(marks)
+    });
 
-    let mut before = None;
-    for line in shown {
-        // A dot stands for the lines that are left out.
-        if before.is_some_and(|before| before + 1 < line) {
-            writeln!(f, " {:gutter$} .", "")?;
-        }
-        before = Some(line);
-        let here = || labels.iter().filter(|(place, _)| place.line == line);
-
-        // Of a long line, the part around its first label is shown.
-        let text = lines.get(line - 1).copied().unwrap_or("");
-        let column = here().next().map_or(0, |(place, _)| place.column);
-        let is_long = text.chars().count() > EXCERPT_CHARS_MAX;
-        let skipped = if is_long { column.saturating_sub(EXCERPT_CHARS_MAX / 2) } else { 0 };
-        let excerpt: String = text.chars().skip(skipped).take(EXCERPT_CHARS_MAX).collect();
-        writeln!(f, " {line:gutter$} | {}", replace_unprintable(&excerpt).trim_end())?;
-
-        for (place, hint) in here() {
-            // The first label is the primary one.
-            let mark = if *place == labels[0].0 { "^" } else { "-" };
-            let indent = place.column.saturating_sub(1 + skipped);
-            let carets =
-                mark.repeat(place.width.min(EXCERPT_CHARS_MAX.saturating_sub(indent).max(1)));
-            let row = format!("{:indent$}{carets} {}", "", replace_unprintable(hint));
-            writeln!(f, " {:gutter$} | {}", "", row.trim_end())?;
-        }
-    }
-    Ok(())
+    let group = Group::with_level(Level::ERROR).elements(snippets);
+    let excerpt = Renderer::plain().term_width(EXCERPT_COLUMNS_MAX).render(&[group]);
+    excerpt.lines().try_for_each(|line| writeln!(f, " {}", line.trim_end()))
 }
 
 /// Replaces each control or invisible character by one printable character, keeping the columns.

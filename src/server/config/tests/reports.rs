@@ -36,7 +36,8 @@ error: field "agentPort" in spec is given on line 6 and line 10
     |
   6 |   agentPort: 1
     |   --------- first given here
-    .
+    |
+   :::
  10 |   agentPort: 4
     |   ^^^^^^^^^ given again
   fix:  remove one of the two lines
@@ -92,7 +93,8 @@ error: apiPort and etcdPeerPort are both 2380
    |
  6 |   apiPort: 2380
    |            ----
-   .
+   |
+  :::
  8 |   etcdPeerPort: 2380
    |                 ^^^^ all ports must be distinct
   fix:  change one of them
