@@ -245,8 +245,10 @@ impl Field {
             (Urls | Names, TypedValue::List(list)) => {
                 list.iter().map(|item| text(item, "an item is")).collect()
             }
-            (Whole(..) | ZeroOr(_), _) if value.type_name() == "a quoted number" => {
-                wrong_type(value, "is", "remove the quotes")
+            // Templates quote every value.
+            (Whole(..) | ZeroOr(_), TypedValue::Text(_)) if value.is_quoted_number() => {
+                let bare = YamlValue::scalar(value.scalar_text(), false);
+                self.validate_value(&YamlValue { place: value.place, ..bare })
             }
             (Whole(..) | ZeroOr(_) | Urls | Names, _) => wrong_type(value, "is", ""),
             _ => text(value, "is"),

@@ -93,18 +93,20 @@ impl YamlValue {
         }
     }
 
-    /// Names the value's type for error messages. A quoted number is distinguished from other
-    /// strings.
+    /// Returns whether the value is a string that would be a number without its quotes.
+    pub(super) fn is_quoted_number(&self) -> bool {
+        let TypedValue::Text(text) = self.typed_value() else { return false };
+        matches!(resolve_unquoted_scalar(text), TypedValue::Whole(_) | TypedValue::Number)
+    }
+
+    /// Names the value's type for error messages.
     pub(super) fn type_name(&self) -> &'static str {
         match self.typed_value() {
             TypedValue::Nothing => "empty",
             TypedValue::Bool => "a boolean",
             TypedValue::Whole(_) => "an integer",
             TypedValue::Number => "a number",
-            TypedValue::Text(text) => match resolve_unquoted_scalar(text) {
-                TypedValue::Whole(_) | TypedValue::Number => "a quoted number",
-                _ => "a string",
-            },
+            TypedValue::Text(_) => "a string",
             TypedValue::List(_) => "a list",
             TypedValue::Map(_) => "a mapping",
         }
@@ -148,7 +150,7 @@ mod tests {
                 assert_eq!(YamlValue::scalar(text, false).type_name(), noun, "{text}");
             }
         }
-        assert_eq!(YamlValue::scalar("7", true).type_name(), "a quoted number");
+        assert!(YamlValue::scalar("7", true).is_quoted_number());
         assert_eq!(YamlValue::scalar("true", true).type_name(), "a string");
     }
 }

@@ -46,18 +46,11 @@ error: field "agentPort" in spec is given on line 6 and line 10
 }
 
 #[test]
-fn a_quoted_number_is_the_wrong_type() {
-    check(
-        &file("agentPort: \"9116\""),
-        r#"
-error: agentPort must be an integer from 1 to 65535, and is a quoted number
-  --> cluster.kat:6:14
-   |
- 6 |   agentPort: "9116"
-   |              ^^^^^^ remove the quotes
-  fix:  kat-agent config schema   shows what every field accepts
-  code: KAT-E0005 (exit 6)"#,
-    );
+fn a_quoted_number_is_a_number() {
+    let config = read(&Inputs::default(), &file("agentPort: \"9117\"\napiPort: '9000'")).unwrap();
+    assert_eq!(config.spec.values["agentPort"], 9117);
+    assert_eq!(config.spec.values["apiPort"], 9000);
+    assert!(report(&file("agentPort: '0'")).ends_with("code: KAT-E0007 (exit 6)"));
 }
 
 #[test]
