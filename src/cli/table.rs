@@ -1,4 +1,7 @@
 //! Aligns rows of text in columns.
+//!
+//! One very long key must neither pad all other rows, as with the crate `tabwriter`, nor be wrapped
+//! or cut, as with `comfy-table`: people copy keys from these tables.
 
 use unicode_width::UnicodeWidthChar as _;
 

@@ -1,4 +1,7 @@
 //! Parses durations, and formats durations and sizes for display, with one or two units.
+//!
+//! jiff parses each number with its unit. It cannot parse a whole duration as Go does, in which
+//! units come in any order, repeat, and have fractions anywhere.
 
 use std::time::Duration;
 

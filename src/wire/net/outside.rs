@@ -3,6 +3,10 @@
 //!
 //! Unlike the client for members, it uses proxies, and limits the time without progress instead
 //! of the time of a request. Progress is a read or a write on the socket.
+//!
+//! `object_store`'s own client, and `reqwest` below it, cannot do that. Their timeouts run while an
+//! upload makes progress, so one over a thin link would never finish. They also hide the status
+//! with which a proxy refuses a tunnel. hyper speaks HTTP here.
 
 use std::error::Error;
 use std::io;

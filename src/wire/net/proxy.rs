@@ -1,7 +1,8 @@
 //! [`Proxies`]: chooses the HTTP proxy for a server outside the cluster, by the usual variables.
 //!
 //! An invalid variable is an error, not a direct connection. Errors never include the variable's
-//! value, which may hold a password.
+//! value, which may hold a password. The rules are ours because hyper-util's matcher knows no
+//! ports in `NO_PROXY`, as Go does.
 
 use std::net::IpAddr;
 
