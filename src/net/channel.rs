@@ -33,12 +33,6 @@ pub fn connect_to(endpoint: &str, tls: Option<&ClientTls>) -> Result<Channel, ht
     Ok(Dialer::new(endpoint, tls)?.plain())
 }
 
-/// Creates a lazy gRPC channel as [`connect_to`] does, with HTTP/2 keep-alive pings, so that
-/// watches fail if the server stops responding.
-pub fn with_pings(endpoint: &str, tls: Option<&ClientTls>) -> Result<Channel, http::Error> {
-    Ok(Dialer::new(endpoint, tls)?.monitored())
-}
-
 /// Creates gRPC channels to one endpoint, each with its own connection.
 #[derive(Clone)]
 pub struct Dialer(DialTarget);

@@ -45,7 +45,7 @@ pub(crate) async fn run_transaction(
 ) -> Result<TxnResult> {
     check_transaction(checks, branches)?;
 
-    // etcd and kat 0.5.0 answer a txn without operations from one member's state, which may be old.
+    // etcd answers a txn without operations from one member's state, which may be old.
     let is_bare = branches.iter().all(|ops| ops.is_empty());
     let padding = if is_bare { checks.first().map(|check| Op::get(&check.key)) } else { None };
     let branches = if is_bare { [&[][..], padding.as_slice()] } else { branches };

@@ -57,8 +57,7 @@ struct QueuedMembershipChange {
     /// The last attempt by the caller's member to propose this change.
     attempt: Option<ProposalAttempt>,
     /// Whether an earlier attempt may take effect although another membership change came first.
-    /// That is possible if the attempt went to a leader that may run etcd or kat 0.5.0, or may be
-    /// in a snapshot.
+    /// That is possible if the attempt went to a leader that may run etcd, or may be in a snapshot.
     is_in_doubt: bool,
 }
 
@@ -237,7 +236,7 @@ impl MembershipChangeQueue {
                 term: Some(role.term),
                 deadline: now + CHANGE_RETRY_AFTER,
             });
-            // A leader on etcd or kat 0.5.0 does not drop an attempt whose check is outdated.
+            // A leader on etcd does not drop an attempt whose check is outdated.
             next.is_in_doubt |= !role.is_leader && shared.reader.format() < GRANTS_FORMAT;
             if !is_taken && let Some(count) = next.count {
                 shared.counters.proposals_failed.inc();

@@ -378,7 +378,7 @@ impl Driver {
             // A follower drops a change from kat, whose sender retries. Stock etcd never retries.
             let is_etcd = |entry: &peer::Entry| entry.r#type() == peer::EntryType::ConfChange;
             if self.core.role().is_leader || message.entries.iter().any(is_etcd) {
-                // etcd and kat 0.5.0 do not send the index of their check.
+                // etcd does not send the index of their check.
                 let checked_at = if message.index > 0 {
                     LogIndex(message.index)
                 } else {

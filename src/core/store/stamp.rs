@@ -1,6 +1,6 @@
 //! Stamps: the time and the author of a command, for the archive. A stamp changes no state.
 //!
-//! kat 0.2.0 skips the stamp's fields, so stamps need no new storage format. The store does not
+//! A reader may skip the stamp's fields, so stamps are in no storage format. The store does not
 //! keep them: a member that restarts during an outage of the archive can lose them.
 
 use bytes::Bytes;

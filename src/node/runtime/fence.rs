@@ -16,8 +16,7 @@
 //! that cannot reach the new cluster learn it from there.
 //!
 //! This protection fails if the new cluster has another address or an unrelated CA, or if the old
-//! nodes cannot reach it. After a rotation, the old nodes need 0.3.0 or later, and the new node
-//! must use their `apiPort`.
+//! nodes cannot reach it. After a rotation, the new node must use their `apiPort`.
 
 use std::io::ErrorKind;
 use std::net::IpAddr;

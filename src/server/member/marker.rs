@@ -40,7 +40,7 @@ const STAGED_MARKER_DIR: &str = "snap.new";
 /// its last segment, and have the member replaced.
 const WAL_PLACEHOLDER_FILE: &str = "00000000000000000-00000000000000000.wal";
 const WAL_PLACEHOLDER_TEXT: &str = "\
-    This file holds no data. It shows to scripts that a member of kat-agent uses this \
+    This file holds no data. It shows to scripts that a member of kat uses this \
     directory. The raft log is in member/log. Keep both.\n";
 
 const MARKER_README: &str = "\

@@ -47,7 +47,7 @@ pub(super) struct LeaseInternalResponse {
 }
 
 /// The request body of `/leases`: etcd's `LeaseKeepAliveRequest`, with an extra field `user` for
-/// the leader's permission check. etcd and kat 0.5.0 ignore that field.
+/// the leader's permission check. etcd ignores that field.
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct LeaseRenewalRequest {
     #[prost(int64, tag = "1")]

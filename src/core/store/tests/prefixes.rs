@@ -18,7 +18,7 @@ fn largest(keys: &[(&str, usize)]) -> Vec<String> {
     fixture.apply(keys.iter().map(|(key, bytes)| put(key, &"v".repeat(*bytes))).collect());
     fixture.one(put("gone", &"v".repeat(9000))).unwrap();
     fixture.one(delete("gone")).unwrap();
-    let found = fixture.store.reader().largest_prefixes();
+    let found = fixture.store.reader().usage().largest;
     assert!(found.is_sorted_by(|a, b| a.bytes >= b.bytes), "{found:?}");
     found.iter().map(|it| String::from_utf8_lossy(&it.prefix).into_owned()).collect()
 }

@@ -38,11 +38,6 @@ pub struct PrefixSize {
 }
 
 impl Reader {
-    /// The prefixes whose live keys take the most space, the largest first.
-    pub fn largest_prefixes(&self) -> Vec<PrefixSize> {
-        self.usage().largest
-    }
-
     /// Returns the bytes that a compaction at the newest revision frees, without listing prefixes.
     pub fn history_bytes(&self) -> u64 {
         RangeSize::of_prefix(self.shared_store().state.read().keyspace.tree(), &[]).history

@@ -41,7 +41,7 @@ fn remaining(folder: &Path, position: Option<&SyncedPosition>, is_final: bool) -
 
     let segments = found.make_writable(&Batch::default()).unwrap();
     assert_eq!(number(&rows(&segments, SMALL)[0].1), 9, "the metadata rows are the newest");
-    assert_eq!(files(folder), [names::segment_path(folder, 4, "log")]);
+    assert_eq!(files(folder), [names::segment_path(folder, 4, "open")]);
     Some(rows(&segments, ENTRIES_FAMILY).iter().map(|(key, _)| number(key)).collect())
 }
 
