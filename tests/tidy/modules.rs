@@ -57,13 +57,13 @@ const ORDER: &[(&str, &[&str])] = &[
     (
         "wire::net",
         &[
-            "agent_client connection forwarder outside",
-            "client proxy",
+            "agent_client connection forwarder outside reverse",
+            "client dns proxy",
             "blocking respond version",
             "chunked",
         ],
     ),
-    ("net", &["channel", "connector", "dial", "resolver tls", "dns filter http2 io"]),
+    ("net", &["channel", "connector", "dial", "resolver tls", "filter http2 io"]),
 ];
 
 /// Files that import a module above their own, and that module. This list only shrinks.

@@ -1,5 +1,5 @@
 //! Lets a removed member join as the member that an operator has added in its place
-//! (`kat_upkeep::readmission`). Its files are set aside, and its next start is that of a new member.
+//! (`kat_upkeep::readmission`). Its files are set aside, and it next starts as a new member.
 
 use super::bootstrap::{BootstrapSettings, initial_cluster_urls};
 use super::settings::Settings;

@@ -169,12 +169,10 @@ pub(crate) async fn run_member(
     }
 
     // A pod cannot run `kat-agent recover`. Other forced members keep their revision, as in etcd.
-    let must_raise = is_forced && settings.is_pod;
-    let raised = if must_raise {
-        Box::pin(raise_revision(member.replica(), RevisionChoice::default())).await
-    } else {
-        Ok(())
-    };
+    let mut raised = Ok(());
+    if is_forced && settings.is_pod {
+        raised = Box::pin(raise_revision(member.replica(), RevisionChoice::default())).await;
+    }
 
     let upkeep = UpkeepSettings { is_forced, ..settings.upkeep.clone() };
     let opened = (member, repairs.clone());
@@ -215,13 +213,18 @@ pub(crate) async fn run_member(
         return Err(readmission::set_member_aside(settings, repairs).await);
     }
 
-    let is_repaired = outcome.as_ref().is_err_and(|report| report.is(Kind::REPAIR_DUE));
-    on_stage(if is_repaired { MemberStage::Closing } else { MemberStage::Stopping });
-    if outcome == Ok(true) {
-        log_member_removal();
-    }
+    on_stage(announce_end(&outcome));
     shut_down_member(settings, lifecycle, flush_within).await;
     outcome
+}
+
+/// Logs a removal, and returns the stage that follows the `outcome` of a member.
+fn announce_end(outcome: &Result<bool, Report>) -> MemberStage<'static> {
+    if *outcome == Ok(true) {
+        log_member_removal();
+    }
+    let is_repaired = outcome.as_ref().is_err_and(|report| report.is(Kind::REPAIR_DUE));
+    if is_repaired { MemberStage::Closing } else { MemberStage::Stopping }
 }
 
 /// Returns whether a removed member joins as a new one, unless it is asked to stop first.

@@ -176,8 +176,8 @@ pub(super) fn complete_committed_takeover(files: &MigrationPaths) -> Result<(), 
     fsync_directory(&files.member_dir)
 }
 
-/// Moves etcd's files from `member/wal` into `member/wal.imported`. In a directory that the operator
-/// has linked or mounted, they stay.
+/// Moves etcd's files from `member/wal` into `member/wal.imported`. In a directory that the
+/// operator has linked or mounted, they stay.
 fn move_own_wal_aside(files: &MigrationPaths) -> Result<(), Report> {
     let wal_dir = files.member_path(ETCD_WAL_DIR);
     if wal_dir.is_symlink() || is_mount_point(&wal_dir) || !has_wal(&wal_dir) {

@@ -12,7 +12,7 @@ use std::io;
 use std::ops::ControlFlow;
 use std::path::Path;
 
-use super::{ENTRIES_FAMILY, METADATA_FAMILY};
+use super::log::{ENTRIES_FAMILY, METADATA_FAMILY};
 use crate::engine::segments::{self, SegmentedLog};
 use crate::engine::{Batch, Damage, Engine, Options, Rocks, pinned, synced};
 use kat_proto::paths::unless_missing;

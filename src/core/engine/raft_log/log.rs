@@ -9,7 +9,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
 
-use super::{ENTRIES_FAMILY, METADATA_FAMILY};
 use crate::engine::failure::{Cause, FirstFailure, Panic};
 use crate::engine::pinned;
 use crate::engine::segments::{InspectedSegments, SegmentedLog};
@@ -17,6 +16,9 @@ use crate::engine::space::free_bytes;
 use crate::engine::{
     Batch, Damage, Engine, Family, Frozen, Gap, Rocks, ScrubError, Throttle, Visit, memory,
 };
+
+pub(super) const ENTRIES_FAMILY: Family = Family(0);
+pub(super) const METADATA_FAMILY: Family = Family(1);
 
 /// The errors of a read from a segment that is damaged, deleted or truncated.
 const LOST_RECORD_ERRORS: [io::ErrorKind; 3] =

@@ -11,8 +11,3 @@ mod open;
 mod tests;
 
 pub use self::log::RaftLog;
-
-use super::Family;
-
-const ENTRIES_FAMILY: Family = Family(0);
-const METADATA_FAMILY: Family = Family(1);

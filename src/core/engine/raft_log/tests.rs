@@ -5,7 +5,7 @@ use std::ops::{ControlFlow, Range};
 use std::path::Path;
 
 use super::log::RaftLog;
-use super::{ENTRIES_FAMILY, METADATA_FAMILY};
+use super::log::{ENTRIES_FAMILY, METADATA_FAMILY};
 use crate::engine::old_log::{OPTIONS, OldLog};
 use crate::engine::{Batch, Damage, Engine as _, rocks_files, segments};
 
