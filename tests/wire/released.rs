@@ -42,6 +42,8 @@ const FORMAT_3: Release = Release { commit: "29311de", slot: 0 };
 const FORMAT_4: Release = Release { commit: "cbf79ee", slot: 0 };
 /// The first commit with all of format 5, whose raft log has compressed values.
 const FORMAT_5: Release = Release { commit: "14bb9bd", slot: 0 };
+/// The first recording of a log whose last segment ends in `.open`, also during a migration.
+const OPEN_LOG: Release = Release { commit: "373fb51", slot: 7 };
 
 impl Release {
     fn file(self, name: &str) -> PathBuf {

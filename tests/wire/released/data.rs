@@ -10,8 +10,8 @@ use std::process::Command;
 use serde_json::Value;
 
 use super::{
-    FIRST, FORMAT_2, FORMAT_3, FORMAT_4, FORMAT_5, RELEASES, Release, V0_2_0, V0_3_0, V0_4_0,
-    V0_5_0, V0_6_0, V0_7_0, command, kat, printed,
+    FIRST, FORMAT_2, FORMAT_3, FORMAT_4, FORMAT_5, OPEN_LOG, RELEASES, Release, V0_2_0, V0_3_0,
+    V0_4_0, V0_5_0, V0_6_0, V0_7_0, command, kat, printed,
 };
 use crate::cluster::READY;
 use crate::support::power::{VolatileDisk, with_power_cuts};
@@ -99,7 +99,7 @@ fn a_killed_node_of_a_release_runs_with_all_its_data() {
 
 #[test]
 fn a_killed_member_of_a_release_serves_all_its_data() {
-    for release in RELEASES {
+    for release in RELEASES.into_iter().chain([OPEN_LOG]) {
         let folder = unpacked(release, "member.tar.gz");
         for _ in 0..2 {
             let (mut process, endpoint) = member(release, &folder, "alone", 9);
@@ -111,7 +111,7 @@ fn a_killed_member_of_a_release_serves_all_its_data() {
 
 #[test]
 fn a_killed_member_of_format_2_serves_all_its_data_and_can_go_back() {
-    for release in [FORMAT_2, V0_2_0, V0_3_0, V0_4_0, V0_5_0, V0_6_0, V0_7_0] {
+    for release in [FORMAT_2, V0_2_0, V0_3_0, V0_4_0, V0_5_0, V0_6_0, V0_7_0, OPEN_LOG] {
         let folder = unpacked(release, "migrated.tar.gz");
         for _ in 0..2 {
             let (mut process, endpoint) = member(release, &folder, "migrated", 8);
