@@ -26,8 +26,8 @@ use kat_proto::ids::MemberId;
 const PROOF_WAIT_MAX: Duration = Duration::from_secs(15);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Waits until the removed member `old` may join as the member `new`. `urls` are peer URLs of other
-/// members.
+/// Waits until the removed member `old` may join as the member `new`. `urls` are those of
+/// `--initial-cluster`.
 ///
 /// # Errors
 /// Fails with the missing proof after `PROOF_WAIT_MAX`.
@@ -58,8 +58,11 @@ pub async fn confirm(
 
 /// Returns whether a majority of the voters in the newest member list awaits the new member.
 async fn has_quorum(network: &dyn Network, old: Identity, new: MemberId, urls: &[String]) -> bool {
-    let answers = identify_all(network, old, urls).await;
-    let Some(newest) = answers.into_iter().max_by_key(|answer| answer.applied) else {
+    // One URL leads to this process. Stock etcd does not report its applied index.
+    let answers = identify_all(network, old, urls).await.into_iter();
+    let others = answers.filter(|answer| answer.member != Some(old.member));
+    let age = |answer: &PeerIdentity| (answer.applied, awaits(&answer.members, old.member, new));
+    let Some(newest) = others.max_by_key(age) else {
         return false;
     };
 

@@ -7,6 +7,7 @@
 //! | a member that stands still | `world/stalls.rs` |
 //! | an accident that members repair | `world/accidents.rs`; their machines: `upkeep/` |
 //! | the size of a StatefulSet | `world/sizes.rs` |
+//! | a removed member that joins again | `readmission.rs`, a world of its own |
 //! | the archive: its writer, retention and restore | `archive/`, a world of its own |
 //! | a request of clients | `workload.rs` and `requests.rs`; watchers: `audience.rs` |
 //! | answers against a naive model | `models/`, and its client in `auditors/` |
@@ -44,6 +45,7 @@ mod models;
 mod network;
 mod operator;
 mod plan;
+mod readmission;
 mod record;
 mod requests;
 #[path = "../support/rng.rs"]

@@ -14,7 +14,13 @@ pub(super) async fn may_join_again(settings: &Settings, member: &Member) -> bool
         return false;
     };
     // The next start will repeat this, so the flags must fit the cluster before a file is moved.
-    let Ok(origin) = joining.resolve_origin(member.peers()).await else { return false };
+    let origin = match joining.resolve_origin(member.peers()).await {
+        Ok(origin) => origin,
+        Err(why) => {
+            log_refusal(&why.what);
+            return false;
+        }
+    };
     let old = member.replica().identity();
     let new = origin.identity.member;
     if origin.identity.cluster != old.cluster || settings.replica.force_new_cluster {
@@ -29,12 +35,13 @@ pub(super) async fn may_join_again(settings: &Settings, member: &Member) -> bool
         readmission::confirm(member.peers(), old, new, &urls).await
     };
 
-    if let Err(why) = confirmed {
-        let hint = "correct that, and start it again; or start it with an empty data directory";
-        let text = "this removed member keeps its data, and does not join as the new member";
-        tracing::warn!(event = "readmission_refused", %new, hint, "{text}: {why}");
-    }
-    confirmed.is_ok()
+    confirmed.inspect_err(|why| log_refusal(why)).is_ok()
+}
+
+fn log_refusal(why: &str) {
+    let hint = "correct that, and start it again; or start it with an empty data directory";
+    let text = "this removed member keeps its data, and does not join as a new member";
+    tracing::warn!(event = "readmission_refused", hint, "{text}: {why}");
 }
 
 /// Sets the files of the stopped member aside, and returns the report that asks for a restart.
