@@ -1,13 +1,20 @@
 //! Reads a password from a file, from standard input, or at a prompt.
+//!
+//! The prompt uses the terminal on standard input, as etcdctl does. The crate `rpassword` opens a
+//! terminal by its path, which fails under `su USER -c`; `console` leaves the echo off
+//! after Ctrl-C.
 
-use std::fs::File;
-use std::io::{self, BufRead as _, IsTerminal as _, Read as _};
+use std::io::{self, IsTerminal as _, Read as _};
 use std::path::Path;
+
+use rustix::termios::{LocalModes, OptionalActions, SpecialCodeIndex, tcgetattr, tcsetattr};
 
 use crate::global::print_error;
 use kat_node::read_secret;
-use kat_proto::small_file::SECRET_BYTES_MAX;
-use kat_server::errors::Report;
+use kat_server::errors::{Kind, Report};
+
+/// The byte of Ctrl-C.
+const CTRL_C_BYTE: u8 = 3;
 
 /// Reads `--password-file`, and strips trailing line ends.
 pub(crate) fn read_password_file(file: &Path) -> Result<String, Report> {
@@ -41,30 +48,46 @@ pub(crate) fn read_first_line(file: &Path) -> Result<String, Report> {
     }
 }
 
-/// Reads a password at a prompt without echo, or as a line of standard input if that is a pipe.
+/// Reads a password from standard input, without echo on a terminal.
 pub(crate) fn prompt_for_password() -> Result<String, Report> {
-    let read = if io::stdin().is_terminal() {
-        prompt_on_terminal()
-    } else {
-        io::stdin().lock().take(SECRET_BYTES_MAX).lines().next().unwrap_or(Ok(String::new()))
-    };
+    let stdin = io::stdin();
+    let before = if stdin.is_terminal() { tcgetattr(&stdin).ok() } else { None };
+    if let Some(before) = &before {
+        // Treat Ctrl-C as the end of the line: as a signal it would leave the echo turned off.
+        let mut silent = before.clone();
+        silent.local_modes.remove(LocalModes::ECHO | LocalModes::ISIG);
+        silent.special_codes[SpecialCodeIndex::VEOL] = CTRL_C_BYTE;
+        tcsetattr(&stdin, OptionalActions::Flush, &silent).ok();
+        eprint!("Password: ");
+    }
 
+    let line = read_line_until_interrupt(&stdin);
+    if let Some(before) = &before {
+        tcsetattr(&stdin, OptionalActions::Now, before).ok();
+        eprintln!();
+    }
+
+    if line.last() == Some(&CTRL_C_BYTE) {
+        return Err(Kind::INTERRUPTED.report("the login was interrupted", "run the command again"));
+    }
+    let password = String::from_utf8_lossy(&line).trim_end_matches(['\r', '\n']).to_owned();
     let fix = "add --password-file, set ETCDCTL_PASSWORD, or write the password to standard input";
-    let missing = Report::usage("--user has no password", fix);
-    match read {
-        Ok(password) if !password.is_empty() => Ok(password),
-        Ok(_) => Err(missing),
-        Err(why) => Err(missing.because(why)),
+    if password.is_empty() {
+        Err(Report::usage("--user has no password", fix))
+    } else {
+        Ok(password)
     }
 }
 
-fn prompt_on_terminal() -> io::Result<String> {
-    // The crate opens a terminal by its path. After `su`, only `/dev/tty` may be opened; after
-    // `setsid`, only standard input.
-    let path = if File::open("/dev/stdin").is_ok() { "/dev/stdin" } else { "/dev/tty" };
-    let mut stderr = io::stderr();
-    let config = rpassword::ConfigBuilder::new().input_file_path(path).output_writer(&mut stderr);
-    rpassword::prompt_password_with_config("Password: ", config.build())
+fn read_line_until_interrupt(stdin: &io::Stdin) -> Vec<u8> {
+    let mut line = Vec::new();
+    for byte in stdin.lock().take(4096).bytes().map_while(Result::ok) {
+        line.push(byte);
+        if [b'\n', CTRL_C_BYTE].contains(&byte) {
+            break;
+        }
+    }
+    line
 }
 
 #[cfg(test)]
