@@ -239,7 +239,7 @@ impl MemberRestore {
         if progress.is_cancelled() {
             return Err(interrupted_error());
         }
-        new.install()
+        new.install().inspect(|_| self.member.occupy_wal_dir())
     }
 }
 

@@ -11,6 +11,7 @@ use super::{Program, Server, block_on, connect, kat, peer, value};
 use crate::cluster::Cluster;
 use crate::support::disk::{looks_occupied, noise};
 use crate::support::network::PROGRAMS;
+use crate::support::process::confine;
 use crate::support::server::Builder;
 use crate::support::wait::until;
 
@@ -240,4 +241,16 @@ fn a_member_shows_a_wal_file_to_scripts_and_no_database() {
     server.kill();
     fs::remove_dir_all(builder.path("data/member/snap")).unwrap();
     assert_ne!(builder.clone().program(Program::Etcd).refused().0, 0);
+}
+
+#[test]
+fn a_restore_shows_a_wal_file_in_the_wal_directory_too() {
+    let server = kat(&[]).start();
+    save(&server, &server.path("saved"));
+    fs::create_dir_all(server.path("elsewhere/member")).unwrap();
+    let mut restore = Command::new(env!("CARGO_BIN_EXE_kat-agent"));
+    confine(&mut restore, &server.path("")).current_dir(server.path(""));
+    restore.args(["snapshot", "restore", "saved", "--confirm=m", "--", "--name=m"]);
+    run(restore.args(["--data-dir=new", "--wal-dir=elsewhere/member/wal"]));
+    assert!(looks_occupied(&server.path("new")) && looks_occupied(&server.path("elsewhere")));
 }

@@ -16,7 +16,7 @@ use crate::dropin::settings::{MemberUrls, data_dir, replica_options};
 use crate::dropin::tls::TlsSettings;
 use crate::dropin::url::are_urls_equivalent;
 use crate::errors::{Report, disk};
-use crate::member::{NamedMembers, Origin, transport};
+use crate::member::{MEMBER, NamedMembers, Origin, marker, transport};
 use kat_core::replica;
 use kat_proto::etcdserverpb::Member;
 use kat_upkeep::PeerIdentity;
@@ -123,6 +123,15 @@ impl InstalledMember {
     pub fn flag_path(&self, flag: &str) -> Option<PathBuf> {
         let path = self.flags.string_value(flag);
         if path.is_empty() { None } else { Some(self.launch.host_path(Path::new(path))) }
+    }
+
+    /// Shows to start scripts that a restored member has data, if they look into `--wal-dir`.
+    pub fn occupy_wal_dir(&self) {
+        // Root would own new parents, and so lock the member out.
+        let has_parent = |path: &PathBuf| path.parent().is_some_and(Path::is_dir);
+        if let Some(wal_dir) = self.flag_path("wal-dir").filter(has_parent) {
+            marker::ensure_wal_placeholder(&self.data_dir.join(MEMBER), &wal_dir);
+        }
     }
 
     /// Returns the value of `--initial-cluster-token`.
