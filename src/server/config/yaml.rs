@@ -173,7 +173,7 @@ mod tests {
             ("", "1:1: the file is empty"),
             ("# only prose\n", "1:1: the file is empty"),
             ("a: [1\n", "1:4: the file is not valid YAML"),
-            (&"[".repeat(50), "1:17: the file nests too deeply"),
+            (&("[".repeat(50) + &"]".repeat(50)), "1:17: the file nests too deeply"),
             (&"- ".repeat(1000), "1:33: the file nests too deeply"),
         ] {
             let problem = parse(text).unwrap_err();

@@ -263,8 +263,9 @@ async fn may_write(wire: &mut Wire, user: &'static str) -> bool {
     is_written
 }
 
-fn duplicates_last_until_the_next_grant(old: Program) {
-    let mut cluster = start_mixed(old, 3);
+#[test]
+fn duplicate_permissions_outlast_a_migration_until_the_next_grant() {
+    let mut cluster = start_mixed(Program::Etcd, 3);
     let finish = format!("migrate finish --confirm {:x}", cluster.id());
     through(&mut cluster, 0, async |wire| enforce(&wire.channel()).await.unwrap());
     move_leader(&cluster, 0);
@@ -286,11 +287,6 @@ fn duplicates_last_until_the_next_grant(old: Program) {
     });
     assert_agree(&cluster, "after the last grant");
     await_output(&cluster[0], "status", |text| !text.contains("duplicate permissions"));
-}
-
-#[test]
-fn duplicate_permissions_outlast_a_migration_until_the_next_grant() {
-    duplicates_last_until_the_next_grant(Program::Etcd);
 }
 
 #[test]

@@ -16,6 +16,7 @@ use crate::support::server::{Builder, PEER, Program, Server};
 use crate::support::wait::until;
 
 const FIRST_WAL: &str = "0000000000000000-0000000000000000.wal";
+const PLACEHOLDER: &str = "00000000000000000-00000000000000000.wal";
 
 #[test]
 fn a_linked_wal_and_a_stray_file_stay_where_they_are() {
@@ -30,14 +31,17 @@ fn a_linked_wal_and_a_stray_file_stay_where_they_are() {
     let wal_files = || {
         assert_eq!(fs::read_link(path(setup, "wal")).unwrap(), volume);
         assert_eq!(fs::read_to_string(volume.join("backup.wal")).unwrap(), "not a WAL");
-        list(&volume).iter().filter(|it| it.extension().is_some_and(|it| it == "wal")).count() - 1
+        let files = list(&volume).into_iter().filter(|it| !it.ends_with("backup.wal"));
+        let names = files.map(|it| it.file_name().unwrap().to_str().unwrap().to_owned());
+        Vec::from_iter(names.filter(|name| name.ends_with(".wal")))
     };
     for _ in 0..2 {
         expected.assert_at(&serve(setup, Program::Kat), "after the takeover");
-        assert_eq!(wal_files(), 0);
+        assert_eq!(wal_files(), [PLACEHOLDER]);
     }
     go_back(setup);
-    assert_eq!(wal_files(), 1);
+    let left = wal_files();
+    assert!(left.len() == 1 && left != [PLACEHOLDER], "{left:?}");
     expected.assert_at(&serve(setup, Program::Etcd), "after the way back");
 }
 
