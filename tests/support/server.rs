@@ -384,7 +384,7 @@ impl Server {
     pub(crate) fn spawn_again_as(&mut self, program: Program) {
         if program == Program::Previous {
             self.process.kill();
-            prepare_roll_back(&self.path("data"));
+            prepare_roll_back(&self.path(self.builder.value("data-dir").unwrap_or("data")));
         }
         self.builder.program = program;
         self.spawn_again_with(&[]);

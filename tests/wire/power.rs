@@ -104,13 +104,6 @@ async fn write(endpoint: &str, prefix: String, count: &AtomicUsize) -> Vec<Strin
     }
 }
 
-/// Starts a new member, and waits for the last sync of its log's move to segments.
-fn start_with_segments(builder: &Builder) -> Server {
-    let mut server = builder.clone().flags(&["--log-level=debug"]).start();
-    server.wait_for("the raft log is kept in segment files");
-    server
-}
-
 /// Puts up to `count` values of a size, one at a time. Returns how many were acknowledged.
 fn put(server: &Server, bytes: usize, count: usize) -> usize {
     block_on(async {
@@ -140,7 +133,7 @@ fn has(server: &Server, bytes: usize, count: usize) -> bool {
 #[test]
 fn what_was_acknowledged_survives_power_cuts() {
     let Some(image) = Image::mount(256) else { return skip("this user cannot mount an image") };
-    let mut server = start_with_segments(&image.builder());
+    let mut server = image.builder().start();
     let (endpoint, mut acknowledged, mut losses) = (server.endpoint(), Vec::new(), 0);
     for (round, writes) in WRITES.into_iter().enumerate() {
         let count = AtomicUsize::new(0);
@@ -168,7 +161,7 @@ fn what_was_acknowledged_survives_power_cuts() {
 fn a_power_cut_at_each_step_of_preparing_and_switching_a_segment_loses_nothing() {
     let Some(image) = Image::mount(96) else { return skip("this user cannot mount an image") };
     let (builder, disk) = (image.builder(), CrashingDisk::new());
-    let mut server = start_with_segments(&builder);
+    let mut server = builder.start();
     // The segment then has room for eight of the later values, which are small enough for zeros.
     assert_eq!(put(&server, 1_000_000, 8), 8);
     server.terminate();
@@ -195,7 +188,7 @@ fn a_full_disk_stops_a_member_that_writes_zeros_and_loses_nothing() {
     // No space for the next allocation, space for a part of it, and for all of it.
     for left_kib in [0, 300, 1200] {
         let Some(image) = Image::mount(96) else { return skip("this user cannot mount an image") };
-        let mut server = start_with_segments(&image.builder());
+        let mut server = image.builder().start();
         assert_eq!(put(&server, 100, 10), 10);
         let fill = "fallocate -l 1G disk/foreign; sync -f disk";
         assert!(
@@ -215,7 +208,7 @@ fn a_full_disk_stops_a_member_that_writes_zeros_and_loses_nothing() {
 #[test]
 fn unsynced_writes_survive_a_kill_and_are_synced_before_a_second_member_is_added() {
     let Some(image) = Image::mount(128) else { return skip("cannot mount an image") };
-    let mut server = start_with_segments(&image.builder().flags(&["--unsafe-no-fsync"]));
+    let mut server = image.builder().flags(&["--unsafe-no-fsync"]).start();
     let syncs_of_puts = |server: &Server, bytes| {
         let syncs = || server.metric("etcd_disk_wal_fsync_duration_seconds_count").unwrap();
         let before = syncs();

@@ -19,7 +19,7 @@ fn the_routes_for_members_refuse_a_caller_that_only_knows_the_ids() {
     let (id, other) = (cluster.id(), cluster.ids()[1]);
     let headers = format!(
         "X-Etcd-Cluster-ID: {id:x}\nX-Server-From: {other:x}\nX-Kat-Secret: {other:x} guessed\n\
-         X-Server-Version: 3.7.0\nX-Min-Cluster-Version: 3.0.0\n"
+         X-Server-Version: 3.7.0\nX-Min-Cluster-Version: 3.0.0\nX-Kat-Version: 0.7.0\n"
     );
     std::fs::write(cluster[0].path("headers"), headers).unwrap();
     let body = format!(r#"{{"member":{other},"secret":"guessed"}}"#);

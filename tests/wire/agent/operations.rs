@@ -29,7 +29,12 @@ const KEY: &str = "/etc/kat/archive.key";
 
 /// Returns the blocks for nodes. `host_manual.rs` runs those for drop-in members.
 fn node_blocks() -> Vec<Block> {
-    let operations = page("operations.md");
+    // The page links to the changelog for the commands of a roll-back.
+    let (_, roll_back) =
+        include_str!("../../../CHANGELOG.md").split_once("### Roll back to").unwrap();
+    let roll_back = roll_back.split("```").nth(1).unwrap();
+    let link = "To roll back, follow";
+    let operations = page("operations.md").replacen(link, &format!("```{roll_back}```\n{link}"), 1);
     let (before, after) = operations.split_once("## Back up and restore").unwrap();
     let text = [before, &page("backups.md"), after].concat();
     let mut blocks = blocks(&text.replacen("## Damage\n", &page("damage.md"), 1));
@@ -114,7 +119,7 @@ fn check_reinstallation(machine: &Machine) {
 fn type_lines(site: &Site, place: usize, lines: &str, has_auth: bool) {
     let mut exports = String::new();
     for line in lines.lines() {
-        if line.starts_with("export ") {
+        if line.starts_with("export ") || line.starts_with("DIR=") {
             exports += &format!("{line}\n");
             continue;
         }

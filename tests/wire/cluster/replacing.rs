@@ -253,7 +253,7 @@ fn a_member_that_loses_its_log_in_any_way_is_replaced_under_writes() {
 fn damage_to_the_other_files_of_the_log_needs_no_replacement() {
     let mut cluster = start(3);
     let (all, ids) = (endpoints(&cluster), cluster.ids());
-    let kinds = ["durable", "CURRENT", "MANIFEST", ".sst", ".sealed"];
+    let kinds = [".sealed", "durable"];
     for (kind, harm, leads) in (0..kinds.len() * 8).map(|at| (at / 8, at / 2 % 4, at % 2)) {
         if !is_slow() && (kind % 4, kind % 2) != (harm, leads) {
             continue;

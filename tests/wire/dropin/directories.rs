@@ -184,7 +184,7 @@ fn a_restore_with_a_wal_directory_is_imported() {
     assert_eq!(get(&server), "v again");
     assert!(builder.path("data/member/snap/.touch").is_dir() && builder.path("wal").is_dir());
     let left = || fs::read_dir(builder.path("wal")).unwrap().count();
-    until("the restored WAL is removed", || (left() == 0).then_some(()));
+    until("only the placeholder is left", || (left() == 1).then_some(()));
 }
 
 #[test]

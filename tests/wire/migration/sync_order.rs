@@ -15,6 +15,9 @@ fn killed_etcd(flags: &[&str]) -> Builder {
     start_alone(Program::Etcd, flags).setup().clone()
 }
 
+/// The placeholder's numbers have one digit more.
+const REAL_WAL: &str = "write wal/0000000000000000-*";
+
 fn disk_of(member: &Builder, orders: &[&[&str]]) -> VolatileDisk {
     let disk = VolatileDisk::watching(&member.path(""), &["data", "wal"]);
     for order in orders {
@@ -63,13 +66,8 @@ fn each_step_of_a_takeover_and_of_the_way_back_is_synced_before_the_next() {
     check_way_back(
         &member,
         &[
-            &[
-                "write member/back",
-                "create member/snap.back",
-                "write snap.back/db",
-                "create member/wal",
-            ],
-            &["create member/wal", "write wal/*.wal", "create member/snap"],
+            &["write member/back", "create member/snap.back", "write snap.back/db", REAL_WAL],
+            &[REAL_WAL, "create member/snap", "remove wal/00000000000000000-*"],
             &["create member/snap", "remove member/log", "remove member/back", END],
         ],
     );
