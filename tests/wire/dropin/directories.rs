@@ -247,10 +247,11 @@ fn a_member_shows_a_wal_file_to_scripts_and_no_database() {
 fn a_restore_shows_a_wal_file_in_the_wal_directory_too() {
     let server = kat(&[]).start();
     save(&server, &server.path("saved"));
-    fs::create_dir_all(server.path("elsewhere/member")).unwrap();
     let mut restore = Command::new(env!("CARGO_BIN_EXE_kat-agent"));
     confine(&mut restore, &server.path("")).current_dir(server.path(""));
     restore.args(["snapshot", "restore", "saved", "--confirm=m", "--", "--name=m"]);
-    run(restore.args(["--data-dir=new", "--wal-dir=elsewhere/member/wal"]));
-    assert!(looks_occupied(&server.path("new")) && looks_occupied(&server.path("elsewhere")));
+    run(restore.args(["--data-dir=new", "--wal-dir=w"]));
+    assert!(
+        looks_occupied(&server.path("new")) && fs::read_dir(server.path("w")).unwrap().count() == 1
+    );
 }

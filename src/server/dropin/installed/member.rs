@@ -129,7 +129,9 @@ impl InstalledMember {
     pub fn occupy_wal_dir(&self) {
         // Root would own new parents, and so lock the member out.
         let has_parent = |path: &PathBuf| path.parent().is_some_and(Path::is_dir);
-        if let Some(wal_dir) = self.flag_path("wal-dir").filter(has_parent) {
+        if let Some(wal_dir) =
+            self.flag_path("wal-dir").and_then(|it| absolute(it).ok()).filter(has_parent)
+        {
             marker::ensure_wal_placeholder(&self.data_dir.join(MEMBER), &wal_dir);
         }
     }
