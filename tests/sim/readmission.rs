@@ -55,7 +55,7 @@ impl Cluster {
             if rng.chance(700) { Duration::ZERO } else { rng.time(EVENTS_WITHIN) }
         };
         let peer = |id| Peer {
-            id: MemberId(id as u64),
+            id: MemberId(id),
             is_learner: id > 1 && rng.chance(200),
             is_stock: rng.chance(200),
             cluster: if rng.chance(100) { ClusterId(2) } else { OLD.cluster },
