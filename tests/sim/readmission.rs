@@ -87,7 +87,7 @@ impl Cluster {
         let mut now = Duration::ZERO;
         loop {
             assert!(now < RUN_MAX, "it waits for ever");
-            self.clock.set(now.as_micros().try_into().unwrap());
+            self.clock.set(now.as_micros().try_into().expect("a run is short"));
             if self.call.1 <= now {
                 self.beacon.on_call_for(self.call.0);
             }
