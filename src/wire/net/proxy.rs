@@ -1,8 +1,8 @@
 //! [`Proxies`]: chooses the HTTP proxy for a server outside the cluster, by the usual variables.
 //!
 //! An invalid variable is an error, not a direct connection. Errors never include the variable's
-//! value, which may hold a password. The rules are ours because hyper-util's matcher knows no
-//! ports in `NO_PROXY`, as Go does.
+//! value, which may hold a password. The rules are ours because hyper-util's matcher, unlike
+//! Go's, knows no ports in `NO_PROXY`.
 
 use std::net::IpAddr;
 
