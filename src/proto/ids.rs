@@ -46,8 +46,8 @@ id!(
 
 impl MemberId {
     /// Derives a member ID as etcd does: the first 8 bytes of the SHA-1 of the sorted peer URLs and
-    /// `salt`. The salt is the cluster token for initial members, and a time in seconds for members
-    /// that are added later.
+    /// `salt`. The salt is the cluster token for initial members, and the time for members that are
+    /// added later.
     ///
     /// The IDs of the initial members therefore follow from the cluster's configuration, before any
     /// member has started.

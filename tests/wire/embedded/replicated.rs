@@ -289,3 +289,19 @@ fn an_embedded_member_with_an_empty_directory_replaces_itself() {
         assert_eq!(found.await.kvs()[0].value(), b"kept");
     });
 }
+
+#[test]
+fn a_member_may_be_added_again_right_after_its_removal() {
+    let folder = Folder::new();
+    let (first, _) = member("a", &folder.path("a"), "http");
+    let (_, url) = member("b", &folder.path("b"), "http");
+    block_on(async {
+        let first = serving(first).await;
+        for _ in 0..5 {
+            let learner = etcd_client::MemberAddOptions::new().with_is_learner();
+            let added = first.client().member_add([&url], Some(learner)).await.unwrap();
+            first.client().member_remove(added.member().unwrap().id()).await.unwrap();
+        }
+        first.stop().await.unwrap();
+    });
+}

@@ -178,8 +178,9 @@ impl Cluster for ClusterService {
             return Err(status::NO_LINKS.into());
         }
 
-        // The time makes the ids of members with the same URLs different.
-        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
+        // The time makes the ids of members with the same URLs different. With whole seconds, a
+        // member that is added right after its removal would get the removed ID.
+        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos();
         let id = MemberId::derived(&peer_ur_ls, &now.to_string());
         let member = pb::Member { id: id.0, peer_ur_ls, is_learner, ..pb::Member::default() };
         let learners_max = self.member.options.learners_max;
