@@ -23,12 +23,12 @@ pub(super) async fn may_join_again(settings: &Settings, member: &Member) -> bool
     };
     let old = member.replica().identity();
     let new = origin.identity.member;
-    if origin.identity.cluster != old.cluster || settings.replica.force_new_cluster {
-        return false;
-    }
-
     let member_dir = settings.data_dir.join(MEMBER);
-    let confirmed = if member_dir.is_symlink() || is_mount_point(&member_dir) {
+    let confirmed = if origin.identity.cluster != old.cluster {
+        Err("--initial-cluster names the members of another cluster")
+    } else if settings.replica.force_new_cluster {
+        Err("--force-new-cluster is set")
+    } else if member_dir.is_symlink() || is_mount_point(&member_dir) {
         Err("its directory member is a link or a mount point, and cannot be set aside")
     } else {
         let urls = initial_cluster_urls(&settings.flags);
