@@ -41,6 +41,8 @@ pub(crate) enum Loss {
     Everything,
 }
 
+const LOSSES: [Loss; 3] = [Loss::Everything, Loss::Contents, Loss::SomeNames];
+
 /// A crash in a procedure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct Cut {
@@ -56,16 +58,24 @@ impl Cut {
     /// Returns `count` power cuts among so many steps, or with `KAT_FULL=1` each cut at each step.
     pub(crate) fn among(steps: usize, count: usize) -> Vec<Cut> {
         assert!(steps > 0, "no step was recorded");
-        let losses = [Loss::Everything, Loss::Contents, Loss::SomeNames];
         if is_full() {
-            return (1..=steps).flat_map(|step| losses.map(|loss| Cut { step, loss })).collect();
+            return (1..=steps).flat_map(|step| LOSSES.map(|loss| Cut { step, loss })).collect();
         }
+        Cut::spread(steps, count)
+    }
 
+    /// Returns one power cut at each of so many steps.
+    pub(crate) fn one_at_each(steps: usize) -> Vec<Cut> {
+        assert!(steps > 0, "no step was recorded");
+        Cut::spread(steps, steps)
+    }
+
+    fn spread(steps: usize, count: usize) -> Vec<Cut> {
         // The steps have equal distances. The seed shifts them, and their losses.
         let shift = usize::try_from(seed(1)).unwrap();
         let stride = steps.div_ceil(count);
         let chosen = (1..=steps).rev().skip(shift % stride).step_by(stride);
-        let losses = losses.into_iter().cycle().skip(shift % 3);
+        let losses = LOSSES.into_iter().cycle().skip(shift % 3);
         chosen.zip(losses).map(|(step, loss)| Cut { step, loss }).collect()
     }
 }

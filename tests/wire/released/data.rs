@@ -14,13 +14,16 @@ use super::{
     V0_4_0, V0_5_0, V0_6_0, V0_7_0, command, kat, printed,
 };
 use crate::cluster::READY;
-use crate::support::power::{VolatileDisk, with_power_cuts};
+use crate::support::power::{Cut, VolatileDisk, with_power_cuts};
 use crate::support::process::{Folder, Process, peer};
 use crate::support::server::{Program, Server};
 use crate::support::slow::is_full;
 
 /// Fields that depend on the member that answers, and on its restarts.
 const VARYING: [&str; 5] = ["MemberID", "Revision", "RaftTerm", "Endpoint", "TTL"];
+
+/// The log line of a node whose store serves.
+const NODE_READY: &str = "Successfully initialized etcd";
 
 fn unpacked(release: Release, archive: &str) -> Folder {
     let folder = Folder::new();
@@ -73,12 +76,51 @@ fn member(release: Release, folder: &Folder, name: &str, number: u8) -> (Process
     (process, release.url(number, 7379))
 }
 
+/// Runs a procedure with power cuts, if the release is the first or the last one. With
+/// `KAT_FULL=1` the other releases get one cut at each step.
+fn with_cuts(release: Release, mut procedure: impl FnMut(Cut) -> usize) {
+    if [FIRST.commit, V0_7_0.commit].contains(&release.commit) {
+        with_power_cuts(3, procedure);
+    } else if is_full() {
+        for cut in Cut::one_at_each(procedure(Cut::AFTERWARDS)) {
+            procedure(cut);
+        }
+    }
+}
+
+/// Cuts the power in the first start on some `entries` of a folder, which ends with the log line
+/// `done`. Returns the number of its steps.
+fn cut_start(
+    cut: Cut,
+    mut command: Command,
+    folder: &Folder,
+    entries: &[&str],
+    done: &str,
+) -> usize {
+    let disk = VolatileDisk::new(cut);
+    disk.count(&folder.path(""), entries);
+    let mut process = Process::start(disk.attach(&mut command), folder.path("cut.log"));
+    disk.outlasts(&mut process, done);
+    drop(process);
+    disk.cut_power()
+}
+
+fn is_of_keys(question: &str) -> bool {
+    question.starts_with("get") || question.contains("lease")
+}
+
+fn unpacked_node(release: Release) -> Folder {
+    let folder = unpacked(release, "agent.tar.gz");
+    // The claim on the backups names the host of the recording, so this node would be a copy.
+    printed(Command::new("find").arg(folder.path("kat")).args(["-name", "*.owner", "-delete"]));
+    folder
+}
+
 #[test]
 fn a_killed_node_of_a_release_runs_with_all_its_data() {
     for release in RELEASES {
-        let folder = unpacked(release, "agent.tar.gz");
-        // The claim on the backups names the host of the recording, so this node would be a copy.
-        printed(Command::new("find").arg(folder.path("kat")).args(["-name", "*.owner", "-delete"]));
+        let endpoint = format!("http://127.0.0.1:{}", 7470 + 10 * release.slot);
+        let folder = unpacked_node(release);
         let backups = printed(&mut command(kat(), &folder, &["snapshot", "list", "--json"]));
         assert!(backups.contains(".db\""), "{backups}");
         // The second start opens what the first one has left.
@@ -86,14 +128,19 @@ fn a_killed_node_of_a_release_runs_with_all_its_data() {
             let mut node =
                 Process::start(&mut command(kat(), &folder, &["run"]), folder.path("log"));
             node.wait_for("Became leader: node-a");
-            check_answers(
-                &release.file("agent.txt"),
-                &format!("http://127.0.0.1:{}", 7470 + 10 * release.slot),
-                &[],
-                |_| true,
-            );
+            check_answers(&release.file("agent.txt"), &endpoint, &[], |_| true);
             node.stop();
         }
+
+        with_cuts(release, |cut| {
+            let folder = unpacked_node(release);
+            let run = || command(kat(), &folder, &["run"]);
+            let steps = cut_start(cut, run(), &folder, &["kat-agent"], NODE_READY);
+            let mut node = Process::start(&mut run(), folder.path("log"));
+            node.wait_for(NODE_READY);
+            check_answers(&release.file("agent.txt"), &endpoint, &[], is_of_keys);
+            steps
+        });
     }
 }
 
@@ -150,6 +197,19 @@ fn three_killed_members_of_a_release_agree_on_all_their_data() {
             check_answers(&release.file("three.txt"), endpoint, &[], |_| true);
         }
         assert_eq!(etcdctl(&members[2].1, "put after upgrade"), "OK\n");
+        drop(members);
+
+        // The third member lacks the last writes, so they must come from the first one.
+        with_cuts(release, |cut| {
+            let folder = unpacked(release, "three.tar.gz");
+            let first = member_command(release, &folder, "m1", 1);
+            let steps = cut_start(cut, first, &folder, &["m1"], "cannot connect to a member");
+            let _third = member(release, &folder, "m3", 3);
+            let (mut process, endpoint) = member(release, &folder, "m1", 1);
+            process.wait_for(READY);
+            check_answers(&release.file("three.txt"), &endpoint, &[], is_of_keys);
+            steps
+        });
     }
 }
 
@@ -216,32 +276,29 @@ fn assert_includes(now: &Value, before: &Value, path: &str) {
     }
 }
 
-/// The logs of the first and of the last release. With `KAT_FULL=1`, those of all, and each step.
+/// Cuts the power in the first start of the member `name` of a fixture.
+fn cut_member(release: Release, fixture: &str, name: &str, number: u8) {
+    with_cuts(release, |cut| {
+        let folder = unpacked(release, &format!("{fixture}.tar.gz"));
+        let command = member_command(release, &folder, name, number);
+        let steps = cut_start(cut, command, &folder, &[name], READY);
+        let (mut process, endpoint) = member(release, &folder, name, number);
+        process.wait_for(READY);
+        check_answers(&release.file(&format!("{fixture}.txt")), &endpoint, &[], is_of_keys);
+        steps
+    });
+}
+
 #[test]
 fn a_power_cut_in_the_first_start_on_an_old_log_loses_nothing() {
-    let alone = RELEASES.iter().chain(&[FORMAT_3, FORMAT_4, FORMAT_5]).map(|it| (*it, "member"));
-    let migrated = RELEASES[1..].iter().chain(&[FORMAT_2]).map(|it| (*it, "migrated"));
-    let is_chosen = |(release, _): &(Release, &str)| {
-        is_full() || [FIRST.commit, V0_7_0.commit].contains(&release.commit)
-    };
-    for (release, kind) in alone.chain(migrated).filter(is_chosen) {
-        let name = if kind == "member" { "alone" } else { kind };
-        with_power_cuts(3, |cut| {
-            let folder = unpacked(release, &format!("{kind}.tar.gz"));
-            let disk = VolatileDisk::new(cut);
-            disk.count(&folder.path(""), &[name]);
-            let mut command = member_command(release, &folder, name, 10);
-            let mut process = Process::start(disk.attach(&mut command), folder.path("cut.log"));
-            disk.outlasts(&mut process, READY);
-            drop(process);
-            let steps = disk.cut_power();
+    for release in RELEASES.into_iter().chain([FORMAT_3, FORMAT_4, FORMAT_5]) {
+        cut_member(release, "member", "alone", 10);
+    }
+}
 
-            let (mut process, endpoint) = member(release, &folder, name, 10);
-            process.wait_for(READY);
-            let is_data =
-                |question: &str| question.starts_with("get") || question.contains("lease");
-            check_answers(&release.file(&format!("{kind}.txt")), &endpoint, &[], is_data);
-            steps
-        });
+#[test]
+fn a_power_cut_in_the_first_start_on_an_old_log_of_a_migration_loses_nothing() {
+    for release in RELEASES[1..].iter().chain(&[FORMAT_2]) {
+        cut_member(*release, "migrated", "migrated", 12);
     }
 }
