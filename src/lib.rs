@@ -12,10 +12,13 @@
 //! ```text
 //!  kat      lib.rs · main.rs     this facade · the program
 //!  cli                           the command line: one file per command
-//!  node     commands · runtime … a node: certificates, joins, backups, status
+//!  node     commands · runtime … a node: certificates, joins, the KAT Leader, scheduled backups
+//!  ops                           for every mode: status, dashboard, snapshots, recovery
 //!  server   embed · dropin       a member inside another program · in place of etcd
 //!           migration            takes over from etcd, and gives back
+//!           restore              a new cluster from a snapshot
 //!           member               the lifecycle and the tasks of every member
+//!           snapshot · data_dir  snapshot files · the owner of the data directory
 //!           config · errors …    `cluster.kat`, failures, log lines, signals
 //!  archive                       all changes in a bucket or a directory; restore, history, undo
 //!  wire     api                  etcd's gRPC services and HTTP routes

@@ -31,6 +31,7 @@ use wrappers::{WRAPPERS, doors};
 const LAYERS: &[(&str, &[&str])] = &[
     ("cli", &["api", "transport", "net", "refusals", "store"]),
     ("node", &["api", "transport", "net", "refusals", "replica", "store", "engine"]),
+    ("ops", &["api", "transport", "net", "refusals", "replica", "store", "engine"]),
     ("server", &["api", "transport", "net", "refusals", "replica", "store", "engine"]),
     ("archive", &["net", "replica", "store", "engine"]),
     ("fuzz", &["api", "transport", "net", "replica", "store", "engine"]),
@@ -130,6 +131,12 @@ const BANS: &[Ban] = &[
         instead: "all HTTP/2 servers and clients take their settings from net/http2.rs",
     },
     Ban {
+        words: &["data_dir.join(", "member_dir.join(", "place.join(", ".member().join("],
+        inside: &["src/server/", "src/ops/", "src/node/", "src/cli/"],
+        except: &["src/server/data_dir/"],
+        instead: "`DataDir` names every file of a data directory: add it to data_dir/names.rs",
+    },
+    Ban {
         words: &["dbg!", "todo!", "unimplemented!"],
         inside: ALL,
         except: &[],
@@ -155,8 +162,11 @@ const BANS: &[Ban] = &[
 const PINNED: &[&str] = &[
     "src/core/",
     "src/archive/",
+    "src/server/data_dir/",
     "src/server/member/",
     "src/server/migration/",
+    "src/server/restore/",
+    "src/server/snapshot/",
     "src/node/access/",
     "src/node/backup/",
     "src/node/data_dir/",
@@ -178,12 +188,8 @@ const UNPINNED: &[&str] = &[
     "File::options",
     "OpenOptions::new",
 ];
-const MAY_BE_UNPINNED: &[&str] = &[
-    "src/core/engine/pinned.rs",
-    "src/server/member/lock.rs",
-    "src/server/member/stopped.rs",
-    "src/node/backup/swap.rs",
-];
+const MAY_BE_UNPINNED: &[&str] =
+    &["src/core/engine/pinned.rs", "src/server/member/lock.rs", "src/server/member/stopped.rs"];
 
 /// Words that mark prose as unfinished.
 const MARKS: &[&str] = &["TODO", "FIXME", "XXX", "HACK"];

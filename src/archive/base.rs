@@ -110,7 +110,7 @@ fn upload_base_and_state(
     let name = archive.new_object_name(&timeline.name, ObjectKind::Base, cut.revision, cut.index);
     let name = timeline.with_time_after_equal_names(name);
     let state = Some(full_lease_and_auth_state(cut));
-    let lineage = Some(lineage::member_lineage(replica, cut.revision));
+    let lineage = Some(lineage::upload_lineage(archive, replica, cut.revision));
 
     // The state object has the base's checksum, so it is written last: a base without it is
     // incomplete.

@@ -1,12 +1,15 @@
 //! [`RestoreTarget`]: chooses the timeline and the revision of a restore, and never guesses.
 //!
 //! If the operator names no timeline, the default is the only one that no other has replaced. A
-//! timeline replaces the timeline that it continues, unless the older cluster kept running: then
-//! one of the two clusters is a copy.
+//! timeline replaces the timeline that it continues, unless it runs elsewhere (`site.rs`), or the
+//! older cluster kept running: then one of the two clusters may be a copy.
+
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
 use crate::error::{Error, Fault, Result};
+use crate::listing::{ListingDepth, listing_interval};
 use crate::moment::{Moment, show_time};
 use crate::names::{Name, ObjectKind};
 use crate::objects::Archive;
@@ -139,6 +142,47 @@ fn unreplaced_timelines<'a>(timelines: &[&'a Timeline]) -> Vec<&'a Timeline> {
     if heads.is_empty() { timelines[..1].to_vec() } else { heads }
 }
 
+/// Returns whether another of `all` timelines has replaced `old`, so that no cluster writes it.
+pub(crate) fn is_replaced(old: &Timeline, all: &[Timeline]) -> bool {
+    all.iter().any(|new| replaces_timeline(new, old))
+}
+
+impl Archive {
+    /// Deletes a timeline that a later one has replaced, or only checks that with `is_dry_run`.
+    /// Returns its size.
+    ///
+    /// # Errors
+    /// Fails if there is no such timeline, or if a cluster may still write it.
+    pub fn delete_replaced_timeline(&self, name: &str, is_dry_run: bool) -> Result<u64> {
+        let all = self.list(ListingDepth::All)?;
+        let target = RestoreTarget { timeline: Some(name.to_owned()), moment: None };
+        let timeline = target.current(self, &all)?;
+        let successors = all.iter().filter(|new| replaces_timeline(new, timeline));
+        let began = successors.filter_map(|new| Some(new.complete_bases().next()?.name.time)).min();
+        let Some(began) = began else {
+            let what = format!("this cluster or another one may still write the timeline {name}");
+            let fix = "nothing was deleted. Delete its directory yourself, once the archive's \
+                       status shows it as Other, and its cluster is gone";
+            return Err(Fault::Unsafe.error(what, fix));
+        };
+
+        // A cluster that still runs records that at its next listing.
+        let age = Duration::from_millis(self.host.unix_millis().abs_diff(began));
+        if let Some(wait) = (2 * listing_interval(timeline)).checked_sub(age) {
+            let what = format!("the timeline {name} was replaced too recently to be sure of that");
+            let fix = format!("nothing was deleted: try again in {} s", wait.as_secs() + 1);
+            return Err(Fault::Unsafe.error(what, fix));
+        }
+
+        if !is_dry_run {
+            // The newest objects go first, so that an interrupted deletion leaves no gap.
+            let entries = timeline.entries.iter().rev().map(|entry| &entry.name);
+            self.storage.delete(&Vec::from_iter(entries.chain(&timeline.marks).cloned()))?;
+        }
+        Ok(timeline.summary().bytes)
+    }
+}
+
 /// Returns whether `new` continues `old`, and the cluster of `old` did not keep running.
 fn replaces_timeline(new: &Timeline, old: &Timeline) -> bool {
     let (Some(base), Some(tip)) = (new.complete_bases().next(), old.newest_upload()) else {
@@ -190,7 +234,7 @@ fn require_single_timeline<'a>(
         return Ok(timeline);
     }
     let lines: String = timelines.iter().map(line).collect();
-    let fix = format!("choose one with --timeline; delete those of trials and accidents:{lines}");
+    let fix = format!("choose one with --timeline; a rehearsal has a timeline of its own:{lines}");
     Err(Fault::Usage.error(format!("several timelines {why}"), fix))
 }
 

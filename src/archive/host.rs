@@ -28,6 +28,14 @@ pub trait Host: Clock {
         let space = Space::at(data_dir).ok()?;
         (device(data_dir) == device(archive)).then_some(space)
     }
+
+    /// Measures the member's own files on that disk, without the archive.
+    fn member_bytes(&self) -> Option<u64> {
+        None
+    }
+
+    /// Deletes the member's files that go before the archive's, until `needed` bytes are free.
+    fn make_room(&self, _needed: u64) {}
 }
 
 impl Host for SystemClock {

@@ -61,6 +61,7 @@ mod room;
 mod schedule;
 mod settings;
 mod shortage;
+mod site;
 mod storage;
 mod survey;
 #[cfg(test)]
@@ -93,6 +94,7 @@ pub use restore::{RestoreSummary, files, restore, restore_raised};
 pub use revisions::revision_after_loss;
 pub use room::Scratch;
 pub use settings::{Credentials, Key, Location, Settings, VARIABLES};
+pub use site::Site;
 pub use storage::{Role, SkipAhead, Storage, Upload};
 pub use timeline::{ClockStep, Span, Summary, Timeline, VerificationResult};
 pub use writer::{CertificateFiles, Writer};

@@ -63,7 +63,32 @@ pub(crate) fn member_lineage(replica: &Replica, revision: i64) -> Lineage {
         checksums: recent_revision_checksums(replica.reader(), revision),
         removed: replica.reader().removed_members().iter().map(|member| member.0).collect(),
         keys: Some(replica.reader().keys_total()),
+        places: Vec::new(),
     }
+}
+
+/// Returns the lineage that an upload gets: the member's, with the places of its cluster.
+pub(crate) fn upload_lineage(archive: &Archive, replica: &Replica, revision: i64) -> Lineage {
+    Lineage { places: archive.site.places_of_cluster(replica), ..member_lineage(replica, revision) }
+}
+
+/// Returns the last revision of `parent` that a new timeline replaces: all of them, or only the
+/// first one if the member may be a copy of that cluster.
+fn replaced_revision(archive: &Archive, replica: &Replica, parent: &Timeline) -> Result<i64> {
+    let Some(tip) = parent.newest_upload() else { return Ok(1) };
+    let mut reader = archive.clone();
+    if !tip.name.is_encrypted {
+        reader.settings.key = Key::None;
+    }
+
+    let has_replaced = match reader.read_object(tip) {
+        Ok(object) => archive.site.has_replaced(replica, &object.lineage.unwrap_or_default()),
+        Err(why) if why.fault == Fault::Damaged => {
+            parent.name.ends_with(&own_timeline_name(replica, 0)[4..])
+        }
+        Err(why) => return Err(why),
+    };
+    Ok(if has_replaced { tip.name.to } else { 1 })
 }
 
 /// Returns checksums of the puts in the latest revisions up to `last`. Deletions are left out,
@@ -272,9 +297,9 @@ pub(crate) fn choose_timeline(
         .map(|(number, _)| number)
         .max();
     let mut own = Timeline::new(own_timeline_name(replica, last.unwrap_or(0) + 1));
-    let end = parent.and_then(Timeline::newest_upload).map_or(1, |tip| tip.name.to);
+    let end = parent.map_or(Ok(1), |parent| replaced_revision(archive, replica, parent))?;
     let parent_number = parent.map_or(0, Timeline::number);
-    // An origin marker has the parent's last revision, and the parent's number as its index.
+    // An origin marker has the replaced revision, and the parent's number as its index.
     own.marks.insert(archive.new_object_name(&own.name, ObjectKind::Origin, end, parent_number));
 
     let event = "archive_timeline";

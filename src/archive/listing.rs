@@ -5,11 +5,23 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use crate::error::Result;
 use crate::names::{Entry, Name, ObjectKind};
 use crate::objects::Archive;
 use crate::timeline::Timeline;
+
+/// The minimum interval between two listings. It grows to `LISTING_INTERVAL_PER_OBJECT` per object,
+/// because listing a bucket costs money.
+const LISTING_INTERVAL_MIN: Duration = Duration::from_secs(60);
+const LISTING_INTERVAL_PER_OBJECT: Duration = Duration::from_millis(30);
+
+/// Returns the time between two listings by the writer of a timeline.
+pub(crate) fn listing_interval(own: &Timeline) -> Duration {
+    let objects = u32::try_from(own.entries.len()).unwrap_or(u32::MAX);
+    LISTING_INTERVAL_MIN.max(LISTING_INTERVAL_PER_OBJECT * objects)
+}
 
 /// How far back a listing of the archive must include the objects with changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -18,6 +18,7 @@ use crate::error::{Error, Fault, Result};
 use crate::host::Host;
 use crate::names::{Entry, Name, ObjectKind, REVISION_MAX, parse_timeline_name};
 use crate::settings::{Key, Location, Settings};
+use crate::site::Site;
 use crate::storage::{Role, Storage};
 use crate::timeline::Timeline;
 use kat_core::replica::SystemClock;
@@ -44,6 +45,8 @@ pub struct Archive {
     pub settings: Settings,
     pub storage: Arc<dyn Storage>,
     pub host: Arc<dyn Host>,
+    /// The place of the member that writes.
+    pub site: Site,
     /// The disk space, in bytes, that an archive in a directory must leave free.
     pub reserve: Arc<AtomicU64>,
     /// The progress of a restore: the total bytes of objects to read, and the bytes read so far.
@@ -94,6 +97,7 @@ impl Archive {
             settings: settings.clone(),
             storage,
             host: Arc::new(SystemClock),
+            site: Site::default(),
             reserve,
             progress: Default::default(),
             stop,

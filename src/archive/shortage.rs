@@ -5,10 +5,12 @@
 //! temporarily, if a new base will then replace all older objects. Otherwise it pauses, and reports
 //! the space that it needs. It deletes in this order:
 //!
-//! 1. the oldest base and its changes, after the next base has been read back, unless the store
-//!    itself is about to fail;
-//! 2. the newest changes, if a new base can follow at once, and fits only without them;
-//! 3. the last base, only if the store itself is about to fail.
+//! 1. the stores that the member has set aside (`data_dir/room.rs`);
+//! 2. the oldest base and its changes, after the next base has been read back;
+//! 3. the newest changes, if a new base can follow at once, and fits only without them.
+//!
+//! It never deletes its last base. If the space would suffice without what other programs have
+//! taken, it deletes nothing: they would take the freed space too.
 
 use std::path::Path;
 use std::sync::atomic::Ordering;
@@ -20,6 +22,7 @@ use crate::objects::Archive;
 use crate::settings::Location;
 use crate::timeline::Timeline;
 use crate::{damage, retention, room};
+use kat_core::engine::Space;
 use kat_proto::units::size;
 
 /// How long a shortage of disk space must last before objects are deleted, unless it is severe.
@@ -31,6 +34,8 @@ const DELETABLE_ARCHIVE_BYTES_MIN: u64 = 4 << 20;
 #[derive(Default)]
 pub(crate) struct DiskShortage {
     since: Option<Duration>,
+    /// The most space that the member and its archive have had for themselves.
+    capacity: Option<u64>,
     /// The error that names the space needed for the next base, if the archive cannot free it
     /// itself.
     lack: Option<Error>,
@@ -78,6 +83,18 @@ impl DiskShortage {
 
         let now = archive.host.now();
         let target = reserve.max(floor + base_max);
+        let own_bytes = || archive.host.member_bytes().unwrap_or(store_bytes) + timeline_bytes(own);
+        let taken = space().map_or(0, |space| self.taken_by_others(space, own_bytes(), target));
+        // The raft log and temporary files make the measure vary a little.
+        let taken = if taken < reserve / 4 { 0 } else { taken };
+        if taken > 0 && free() < target && target <= free().saturating_add(taken) {
+            let missing = (reserve + base_max).saturating_sub(free());
+            return self.leave_to_others(archive, reserve, missing, free());
+        }
+        if free() < target {
+            archive.host.make_room(target - taken.min(target));
+        }
+
         // `since` is the time at which the free space fell below the target.
         self.since = if free() < target { Some(self.since.unwrap_or(now)) } else { None };
         let lasts = self.since.is_some_and(|since| now > since + SHORTAGE_GRACE_PERIOD);
@@ -85,21 +102,7 @@ impl DiskShortage {
         let may_delete = (lasts || base_overflowed || free() < reserve / 4 * 3)
             && timeline_bytes(own) >= DELETABLE_ARCHIVE_BYTES_MIN.min(reserve / 16);
 
-        // The oldest base goes first, and only after the next one has been read back, unless
-        // the store is about to fail.
-        while may_delete && free() < target {
-            let Some(second) = intact_bases(own).nth(1).cloned() else { break };
-            if free() < reserve / 4 || damage::verify_base(archive, own, &second)? {
-                let names = retention::objects_before_base(own, &second);
-                delete_objects_for_space(archive, own, &names)?;
-            }
-        }
-
-        // A base that is being written fails first, and frees its own space.
-        if may_delete && free() < reserve / 4 && !is_writing_base {
-            let all = own.entries.iter().map(|entry| &entry.name).chain(&own.marks);
-            delete_objects_for_space(archive, own, &all.cloned().collect::<Vec<_>>())?;
-        }
+        delete_oldest_bases(archive, own, || may_delete && free().saturating_add(taken) < target)?;
 
         let last = intact_bases(own).next_back().or(own.complete_bases().next_back()).cloned();
         let last_bytes = last.as_ref().map_or(0, |last| last.bytes);
@@ -132,13 +135,41 @@ impl DiskShortage {
         // The archive may use half of the reserve for a base that will replace the older objects.
         let may_borrow = is_writing_base || missing(base) == 0;
         archive.reserve.store(if may_borrow { floor } else { reserve }, Ordering::Relaxed);
-        self.lack =
-            if may_borrow { None } else { Some(space_needed_error(reserve, missing(base_max))) };
+        // Beside other programs' files the archive may delete nothing, so it asks for more.
+        let asked =
+            if taken > 0 { target.saturating_sub(free()) } else { 0 }.max(missing(base_max));
+        self.lack = (!may_borrow).then(|| space_needed_error(reserve, asked));
         self.has_room_for_base = reserve > 0 && !is_writing_base && may_borrow;
         match &self.lack {
             Some(lack) if free() < reserve => Err(lack.clone()),
             _ => Ok(()),
         }
+    }
+
+    /// Returns the space that other programs have taken since the member had most for itself. A
+    /// shortage that precedes the start counts as theirs, as far as they have files on the disk.
+    fn taken_by_others(&mut self, space: Space, own_bytes: u64, target: u64) -> u64 {
+        let now = space.free.saturating_add(own_bytes);
+        let at_start = own_bytes.saturating_add(target);
+        let most = self.capacity.unwrap_or(at_start).min(space.total).max(now);
+        self.capacity = Some(most);
+        most - now
+    }
+
+    /// Deletes nothing, and pauses when only the store's reserve is free.
+    fn leave_to_others(
+        &mut self,
+        archive: &Archive,
+        reserve: u64,
+        missing: u64,
+        free: u64,
+    ) -> Result<()> {
+        let mut lack = space_needed_error(reserve, missing);
+        lack.what += ", and other files have filled it";
+        archive.reserve.store(reserve, Ordering::Relaxed);
+        *self =
+            DiskShortage { capacity: self.capacity, lack: Some(lack.clone()), ..<_>::default() };
+        if free < reserve { Err(lack) } else { Ok(()) }
     }
 
     /// Replaces an out-of-space error with one that says how much space to free.
@@ -174,6 +205,22 @@ fn newest_objects_to_delete(own: &Timeline, kept: Option<&Entry>, mut wanted: u6
         }
     }
     names
+}
+
+/// Deletes bases and their changes while `is_short`. One goes only after the next was read back.
+fn delete_oldest_bases(
+    archive: &Archive,
+    own: &mut Timeline,
+    is_short: impl Fn() -> bool,
+) -> Result<()> {
+    while is_short() {
+        let Some(second) = intact_bases(own).nth(1).cloned() else { break };
+        if damage::verify_base(archive, own, &second)? {
+            let names = retention::objects_before_base(own, &second);
+            delete_objects_for_space(archive, own, &names)?;
+        }
+    }
+    Ok(())
 }
 
 fn delete_objects_for_space(archive: &Archive, own: &mut Timeline, names: &[Name]) -> Result<()> {

@@ -67,6 +67,9 @@ pub struct Summary {
     pub bytes: u64,
     /// The number of the timeline that this one continues.
     pub continues: Option<u64>,
+    /// Whether a later timeline has replaced this one. Only a writer sets it.
+    #[serde(default)]
+    pub is_replaced: bool,
     /// The number of objects that a member could not read. No listed span needs them.
     pub damaged: usize,
     /// Whether a damaged base snapshot has made the oldest range of revisions unrestorable.
@@ -324,6 +327,7 @@ impl Timeline {
                 .markers_of_kind(ObjectKind::Origin)
                 .map(|origin| origin.index)
                 .find(|number| *number > 0),
+            is_replaced: false,
             damaged: damaged.clone().count(),
             lacks_beginning: damaged.any(|mark| mark.kind == ObjectKind::Base && mark.to <= first),
             clock_step: self

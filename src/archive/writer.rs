@@ -12,9 +12,10 @@ use futures::executor::block_on;
 use prost::Message as _;
 
 use crate::base::{BaseUpload, full_lease_and_auth_state, is_store_readable};
+use crate::choice::is_replaced;
 use crate::error::{Error, Fault, Result};
 use crate::lineage::{self, HistoryRelation, NewTimelineReason};
-use crate::listing::ListingDepth;
+use crate::listing::{ListingDepth, listing_interval};
 use crate::names::{Entry, Name, ObjectKind};
 use crate::objects::{Archive, OBJECT_BYTES_MAX, OBJECT_FIELDS_MAX};
 use crate::past::all_keys_range;
@@ -30,10 +31,6 @@ use kat_proto::kat::archive::{Lease, Object, Revision, Row, State};
 
 /// The target size of an object of changes. The object ends with the revision that exceeds it.
 const CHANGES_OBJECT_TARGET_BYTES: usize = 4 << 20;
-/// The minimum interval between two listings. It grows to `LISTING_INTERVAL_PER_OBJECT` per object,
-/// because listing a bucket costs money.
-const LISTING_INTERVAL_MIN: Duration = Duration::from_secs(60);
-const LISTING_INTERVAL_PER_OBJECT: Duration = Duration::from_millis(30);
 /// How long the writer waits for a listing that an operator's command has requested.
 const REQUESTED_LISTING_TIMEOUT: Duration = Duration::from_secs(4);
 
@@ -194,8 +191,7 @@ impl Writer {
         let was_running = self.survey.is_some();
         self.collect_finished_listing(limit);
 
-        let objects = u32::try_from(self.own_timeline().entries.len()).unwrap_or(u32::MAX);
-        let every = LISTING_INTERVAL_MIN.max(LISTING_INTERVAL_PER_OBJECT * objects);
+        let every = listing_interval(self.own_timeline());
         let now = self.archive.host.now();
         let is_fresh = match &self.listed {
             Some(Ok(listed)) => now < *listed + every,
@@ -232,7 +228,8 @@ impl Writer {
 
     fn summarize_other_timelines(&mut self, all: &[Timeline]) {
         let others = all.iter().filter(|other| other.name != self.own_timeline().name);
-        self.others = others.map(Timeline::summary).collect();
+        let summary = |it: &Timeline| Summary { is_replaced: is_replaced(it, all), ..it.summary() };
+        self.others = others.map(summary).collect();
     }
 
     /// Runs one round of uploads: uploads the new changes, and starts a base snapshot if one is
@@ -310,8 +307,11 @@ impl Writer {
         // any other object exists.
         for mark in self.marks.difference(&self.own_timeline().marks).cloned().collect::<Vec<_>>() {
             let is_origin = mark.kind == ObjectKind::Origin;
-            let lineage =
-                if is_origin { Some(lineage::member_lineage(&self.replica, 1)) } else { None };
+            let lineage = if is_origin {
+                Some(lineage::upload_lineage(&self.archive, &self.replica, 1))
+            } else {
+                None
+            };
             let entry = self.archive.write_object(mark, Object { lineage, ..Object::default() })?;
             self.add_to_timeline(entry);
         }
@@ -503,7 +503,7 @@ impl Writer {
             let used: BTreeSet<_> =
                 revisions.iter().flat_map(|revision| &revision.keys).map(|kv| kv.lease).collect();
             let used = used.into_iter().filter_map(|id| Some(Lease { id, ttl: *ttls.get(&id)? }));
-            let lineage = Some(lineage::member_lineage(&self.replica, to));
+            let lineage = Some(lineage::upload_lineage(&self.archive, &self.replica, to));
             let object =
                 Object { revisions, used: used.collect(), state, lineage, ..Object::default() };
 

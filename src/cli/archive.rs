@@ -21,12 +21,13 @@ use kat_archive::{
     ClockStep, Fault, Key, RestorePoint, RestoreSummary, RestoreTarget, Scratch, Settings, Summary,
     Timeline, damage, files, short_time, show_time,
 };
-use kat_node::{ArchiveSnapshot, PartialFile, Progress, cannot_write};
 use kat_proto::paths::with_suffix;
 use kat_proto::units::size;
 use kat_server::errors::{Failure, Kind, Report, quoted};
 use kat_server::log::printable;
 use kat_server::member::archive::{ArchiveState, STATUS, VERIFY, describe};
+use kat_server::restore::ArchiveSnapshot;
+use kat_server::snapshot::{PartialFile, Progress, cannot_write};
 
 const EXAMPLES: &str = "Examples:
   kat-agent archive status                                    what can be restored
@@ -439,7 +440,7 @@ pub(crate) fn restore_to_temporary_file(
     }
     Ok((
         SelectedRestorePoint::from_restore_point(point),
-        ArchiveSnapshot { file, millis: point.time(), certificates },
+        ArchiveSnapshot { file, millis: point.time(), revision: point.revision, certificates },
     ))
 }
 

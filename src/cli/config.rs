@@ -303,7 +303,7 @@ fn stored_values_note(config: &Config, paths: &Paths) -> Option<String> {
 /// Returns the default values of the path fields that the configuration does not set.
 fn default_path_fields(config: &Config, paths: &Paths) -> Map<String, Json> {
     [
-        ("dataDir", &paths.data_dir),
+        ("dataDir", &paths.data_dir.to_path_buf()),
         ("volumeBasePath", &paths.volume_base_path),
         ("backupPath", &paths.backup_path),
         ("tls.pkiDir", &paths.pki_dir),

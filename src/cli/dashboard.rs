@@ -9,7 +9,9 @@ use serde_json::json;
 use crate::endpoints::EndpointArgs;
 use crate::env;
 use crate::global::{GlobalArgs, OutputFormat, block_on, print, print_error};
-use kat_node::{Verdict, direct_fixes, node_page_link, serve_dashboard};
+use kat_node::node_page_link;
+use kat_ops::dashboard::serve_dashboard;
+use kat_ops::status::{Verdict, direct_fixes};
 use kat_server::errors::Failure;
 use kat_server::process::{SecondSignal, StopSignal};
 

@@ -11,7 +11,7 @@ use crate::confirm::confirm_cluster_id;
 use crate::endpoints::EndpointArgs;
 use crate::global::{GlobalArgs, block_on};
 use kat_core::refusals;
-use kat_node::admin::{Connection, cause, lacks_quorum, send_query};
+use kat_ops::admin::{Connection, cause, lacks_quorum, send_query};
 use kat_proto::ids::ClusterId;
 use kat_proto::kat::migration::{FinishRequest, FinishResponse};
 use kat_server::errors::{Failure, Kind, Report};

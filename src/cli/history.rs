@@ -14,8 +14,8 @@ use crate::source::{
 use crate::table::format_table;
 use kat_archive::history::{Arguments, QUERY, Report, Row, history};
 use kat_archive::{HistoryReader, Moment, short_time};
-use kat_node::Progress;
 use kat_server::errors::Failure;
+use kat_server::snapshot::Progress;
 
 const EXAMPLES: &str = "Examples:
   kat-agent history /app/config --diff              the changes of a key, with its values

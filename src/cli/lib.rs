@@ -1,6 +1,7 @@
 //! The `kat-agent` command line, with one file per command.
 //!
-//! A command parses its arguments, calls `kat_node` or `kat_server`, and prints the result.
+//! A command parses its arguments, calls `kat_node`, `kat_ops` or `kat_server`, and prints the
+//! result.
 //!
 //! - `command.rs` dispatches the command and returns the exit code; `help.rs` lists the commands.
 //! - `global.rs` has the global flags, and `node_args.rs` the flags of a node.
@@ -11,7 +12,8 @@
 //! - `progress.rs` reports progress, and `table.rs` aligns columns.
 //! - `rotate_ca.rs` is `cert rotate-ca`, `finish.rs` is `migrate finish`, and `trust.rs` is
 //!   `scrub --trust`.
-//! - `dropin/` restores and recovers a drop-in member; `restore_args.rs` has a restore's flags.
+//! - `member_args.rs` tells a drop-in member from a node, for `restore/` and `recover.rs`.
+//! - `kept.rs` is `forget kept`.
 //! - `etcd.rs` is `kat-agent etcd`, whose Go-style flags clap cannot parse.
 //! - `reference.rs` is a test that generates the reference tables of the manual.
 //!
@@ -29,7 +31,6 @@ mod completion;
 mod config;
 mod confirm;
 mod dashboard;
-mod dropin;
 mod du;
 mod endpoints;
 mod env;
@@ -41,9 +42,11 @@ mod help;
 mod history;
 mod init;
 mod join;
+mod kept;
 mod leave;
 mod local_store;
 mod member;
+mod member_args;
 mod migrate;
 mod node_args;
 mod password;
@@ -52,7 +55,7 @@ mod reconnect;
 mod recover;
 #[cfg(test)]
 mod reference;
-mod restore_args;
+mod restore;
 mod rotate_ca;
 mod run;
 mod scrub;

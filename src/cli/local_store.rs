@@ -5,13 +5,13 @@
 
 use std::fs;
 use std::net::{SocketAddr, TcpStream, ToSocketAddrs as _};
-use std::path::Path;
 use std::time::Duration;
 
 use crate::global::{GlobalArgs, environment_variables};
 use kat_node::place_of;
 use kat_proto::endpoint::Endpoint;
 use kat_server::config::{Config, ProblemKind};
+use kat_server::data_dir::DataDir;
 use kat_server::errors::{Failure, Kind};
 use kat_server::member::Lock;
 
@@ -34,7 +34,7 @@ pub(crate) enum LocalNode {
 }
 
 /// Returns whether `endpoints`, the value of `ETCDCTL_ENDPOINTS`, leads to the node of `data_dir`.
-pub(crate) fn leads_to_node(endpoints: &str, config: &Config, data_dir: &Path) -> bool {
+pub(crate) fn leads_to_node(endpoints: &str, config: &Config, data_dir: &DataDir) -> bool {
     let urls = config.client_urls().into_iter().chain(config.advertised_client_urls());
     let own: Vec<_> = urls.collect();
     if !endpoints.split(',').any(|endpoint| is_among(endpoint, &own)) {
@@ -104,7 +104,7 @@ fn is_among(endpoint: &str, urls: &[Endpoint]) -> bool {
     resolved.any(|address| urls.iter().any(|url| url.socket_addr() == Some(address)))
 }
 
-fn is_running(data_dir: &Path) -> bool {
+fn is_running(data_dir: &DataDir) -> bool {
     Lock::check_free(data_dir).is_err()
 }
 

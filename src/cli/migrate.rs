@@ -8,6 +8,7 @@ use serde_json::json;
 use crate::finish::{self, FinishArgs};
 use crate::global::{GlobalArgs, OutputFormat, block_on, print};
 use kat_proto::units::{duration, size};
+use kat_server::data_dir::DataDir;
 use kat_server::dropin::InstalledMember;
 use kat_server::errors::{Failure, Report};
 use kat_server::log::printable;
@@ -84,7 +85,7 @@ pub(crate) fn run(args: &MigrateArgs, global: &GlobalArgs) -> Result<(), Failure
         }
         MigrateCommand::Back { wal_dir } => {
             let data_dir = data_dir.ok_or_else(missing_data_dir_error)?;
-            let returned = migration::back(data_dir, wal_dir.as_deref())?;
+            let returned = migration::back(&DataDir::new(data_dir), wal_dir.as_deref())?;
             print_reverted_member(returned.as_ref(), global.format());
         }
         MigrateCommand::Finish(args) => finish::run(args, global)?,
@@ -102,7 +103,7 @@ fn check_takeover(
     data_dir: Option<&Path>,
 ) -> Result<TakeoverCheck, Failure> {
     let member = if data_dir.is_none() { InstalledMember::find()? } else { None };
-    let member_data_dir = member.as_ref().map(|member| member.data_dir.as_path());
+    let member_data_dir = member.as_ref().map(|member| &*member.data_dir);
     let data_dir = data_dir.or(member_data_dir).ok_or_else(missing_data_dir_error)?;
 
     // A member dials its peers with its client certificate, if it has a separate one.
@@ -116,7 +117,7 @@ fn check_takeover(
     };
 
     let wal_dir = args.wal_dir.clone().or(setting("wal-dir"));
-    block_on(migration::check(data_dir, wal_dir.as_deref(), &tls))?
+    block_on(migration::check(&DataDir::new(data_dir), wal_dir.as_deref(), &tls))?
 }
 
 /// Prints what a takeover of the data directory needs, and what the other members run.

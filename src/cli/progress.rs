@@ -9,10 +9,10 @@ use std::time::{Duration, Instant};
 use signal_hook::consts::SIGINT;
 use tokio::signal::unix::{SignalKind, signal};
 
-use kat_node::Progress;
 use kat_proto::units::size;
 use kat_server::errors::{Failure, Report};
 use kat_server::process::StopSignalReceiver;
+use kat_server::snapshot::Progress;
 
 /// How often the progress line is redrawn on a terminal.
 const TERMINAL_REDRAW_EVERY: Duration = Duration::from_millis(100);

@@ -3,17 +3,29 @@
 use clap::Args;
 
 use crate::confirm::{confirm_cluster_name, read_line};
-use crate::dropin::recover::{join_member, recover_member};
-use crate::dropin::selection::MemberArgs;
-use crate::global::{GlobalArgs, block_on, print};
-use kat_node::{check_revision_flags, examine};
+use crate::endpoints::EndpointArgs;
+use crate::global::{GlobalArgs, block_on, print, print_error};
+use crate::member_args::{
+    MemberArgs, confirm_member, print_member, print_next_step, print_row, print_rows,
+};
+use kat_node::examine;
+use kat_ops::host::await_stopped;
+use kat_ops::recovery::{Rejoin, examine_member, join_command};
+use kat_server::dropin::InstalledMember;
 use kat_server::errors::Failure;
-use kat_server::member::RevisionChoice;
+use kat_server::log::printable;
+use kat_server::member::{RevisionChoice, check_revision_flags};
 
 const EXAMPLES: &str = "Examples:
   kat-agent recover --dry-run         compare this node with the others, and change nothing
   kat-agent recover --confirm home    keep only this node; home is the cluster's name
 ";
+
+const WHAT_IS_LOST: &str = "
+Recovery keeps what this member has, and removes all other members permanently.
+What only they have is lost: choose the member whose store has the highest term and, of
+those with the same term, the highest index. The time of the last write says nothing.
+The revision is raised and the history is compacted, so that watchers begin anew.";
 
 /// `kat-agent recover ...`
 #[derive(Args, Debug)]
@@ -49,9 +61,7 @@ pub(crate) fn run(args: &RecoverArgs, global: &GlobalArgs) -> Result<(), Failure
     }
     let revision = check_revision_flags(args.above_revision, args.bump_revision)?;
     match args.member.select(global, confirmed)? {
-        Some(member) => {
-            block_on(recover_member(&member, confirmed, args.dry_run, args.allow_older, revision))?
-        }
+        Some(member) => block_on(recover_member(&member, args, revision))?,
         None => block_on(recover_node(args, global, revision))?,
     }
 }
@@ -62,30 +72,83 @@ async fn recover_node(
     global: &GlobalArgs,
     revision: RevisionChoice,
 ) -> Result<(), Failure> {
-    let mut node = examine(global.config_inputs()).await?;
-    node.choose_revision(revision);
-    let next = format!("Next         {}", node.next);
-    print(&node.summary);
-
-    if !node.has_other_members {
-        print("This node is the only member: there is nothing to recover.");
-        print(next);
+    let node = examine(global.config_inputs()).await?;
+    print_rows(node.rows().into_iter().chain(node.survivor.rows(revision)));
+    if !node.survivor.has_other_members {
+        print("\nThis node is the only member: there is nothing to recover.");
+        print_row("Next", &node.next);
         return Ok(());
     }
 
-    print("Recovery keeps what this node has, and removes all other members permanently.");
-    print("What only they have is lost: choose the node whose store has the highest term and, of");
-    print("those with the same term, the highest index. The time of the last write says nothing.");
-    print("The revision is raised and the history is compacted, so that watchers begin anew.");
+    print(WHAT_IS_LOST);
     print("Certificates and tokens that were revoked while this node was away work again. The");
     print("other nodes are locked out, with the certificates that they have issued meanwhile.");
     if args.dry_run {
         return Ok(());
     }
 
-    node.check(args.allow_older)?;
-    confirm_cluster_name(args.confirm.as_deref(), &node.cluster, "", async || read_line()).await?;
-    node.remove_other_members().await?;
-    print(format!("\nThis node is a cluster of one now.\n{next}"));
+    node.survivor.check(args.allow_older)?;
+    confirm_cluster_name(args.confirm.as_deref(), node.cluster(), "", async || read_line()).await?;
+    node.recover(revision).await?;
+    print("\nThis node is a cluster of one now.");
+    print_row("Next", &node.next);
+    Ok(())
+}
+
+/// Makes a drop-in or embedded member the only one of its cluster.
+async fn recover_member(
+    member: &InstalledMember,
+    args: &RecoverArgs,
+    revision: RevisionChoice,
+) -> Result<(), Failure> {
+    print_member(member);
+    await_stopped(member).await?;
+    let survivor = examine_member(member).await?;
+    print_rows(survivor.rows(revision));
+    print(WHAT_IS_LOST);
+    survivor.check(args.allow_older)?;
+    if args.dry_run {
+        return Ok(());
+    }
+
+    confirm_member(args.confirm.as_deref(), member, async || read_line()).await?;
+    survivor.recover(revision, || Ok(())).await?;
+    print("\nThis member is a cluster of one now.");
+    print_next_step(member, None);
+    print_row("Other hosts", "stop the member, and run:");
+    print_row("", join_command(&survivor.own));
+    Ok(())
+}
+
+/// Adds a member to the cluster at the client URL `url`.
+async fn join_member(
+    member: &InstalledMember,
+    url: &str,
+    confirmed: Option<&str>,
+    dry_run: bool,
+) -> Result<(), Failure> {
+    print_member(member);
+    if !dry_run {
+        await_stopped(member).await?;
+    }
+
+    let remote = EndpointArgs::for_url(url).explicit_remote_cluster()?;
+    let report_wait = |reason: String| print_error(format!("Waiting {}", printable(&reason)));
+    let rejoin = Rejoin::plan(member, &remote, report_wait).await?;
+    for other in &rejoin.others {
+        let name =
+            if other.name.is_empty() { "a member that has not started" } else { &other.name };
+        print_row("Joins", format!("{name} ({})", other.peer_ur_ls.join(", ")));
+    }
+
+    print("\nThis member gets the data of that cluster. Its own data is set aside.");
+    print("It gets its vote when it has started, and has caught up.");
+    if dry_run {
+        return Ok(());
+    }
+
+    confirm_member(confirmed, member, async || read_line()).await?;
+    let old = rejoin.carry_out().await?;
+    print_next_step(member, old.as_deref());
     Ok(())
 }

@@ -13,13 +13,13 @@ use crate::global::{GlobalArgs, OutputFormat, block_on, print_error};
 use crate::progress;
 use crate::table::format_table;
 use crate::trust::{self, TrustArgs};
-use kat_node::Progress;
-use kat_node::admin::QueryTarget;
+use kat_ops::admin::QueryTarget;
 use kat_proto::units::{duration, size};
 use kat_server::errors::{Failure, Kind, Report};
 use kat_server::log::printable;
 use kat_server::member::scrub::{Arguments, FindingKind, Outcome, QUERY, ScrubStatus};
 use kat_server::member::status::PingResponse;
+use kat_server::snapshot::Progress;
 use kat_wire::transport::{MemberAnswer, QueryError};
 
 const EXAMPLES: &str = "Examples:

@@ -11,27 +11,22 @@ use flate2::write::GzEncoder;
 use jiff::{SignedDuration, Timestamp};
 use serde_json::{Value, json};
 
-use crate::archive::{restore_to_temporary_file, warn_of_missing_writes};
 use crate::config::warn_of_invalid_file;
-use crate::confirm::confirm_cluster_name;
-use crate::dropin::restore::restore_member;
-use crate::dropin::selection::with_member_hint;
 use crate::endpoints::{EndpointArgs, with_endpoints_hint};
 use crate::global::{
     GlobalArgs, OutputFormat, block_on, environment_variables, print, print_error,
 };
 use crate::progress;
-use crate::restore_args::{RestoreArgs, archive_to_restore, member_to_restore};
-use kat_node::{
-    ListedSnapshot, Progress, RestoreOptions, RestorePlan, SavedSnapshot, SnapshotNotes,
-    SnapshotTarget, list_snapshots, plan_restore, save_remote, save_snapshot, save_to_series,
-    upload_snapshot,
+use crate::restore::{RestoreArgs, run_restore};
+use kat_node::{ListedSnapshot, list_snapshots, local_store};
+use kat_ops::saving::{
+    SavedSnapshot, SnapshotNotes, SnapshotTarget, save_local, save_remote, save_to_series,
 };
 use kat_proto::units::{duration, size};
-use kat_server::dropin::upload_path;
 use kat_server::errors::{Failure, Kind, Report, quoted};
 use kat_server::log::printable;
 use kat_server::process::yield_to_others;
+use kat_server::snapshot::Progress;
 
 const EXAMPLES: &str = "Examples:
   kat-agent snapshot save                        save a snapshot in this node's backup directory
@@ -46,6 +41,8 @@ const SAVE_EXAMPLES: &str = "Examples:
   gzip -k home.db                          compress it, once it is saved and verified
   kat-agent snapshot save etcd.db --endpoints 127.0.0.1:2379   of a drop-in or embedded member
   kat-agent snapshot save . --keep 7 --endpoints 127.0.0.1:2379   for a scheduled job
+
+A node's snapshot lacks the CA. A restore on a new machine also needs a copy of its pki/.
 
 From a pod of the chart. Use all four lines: kubectl can cut its output short and exit with 0.
   PART=$(mktemp kat.XXXXXX) &&
@@ -184,7 +181,8 @@ async fn run_save(
     } else {
         let inputs = global.with_absolute_data_dir().config_inputs();
         warn_of_invalid_file(&inputs);
-        let work = save_snapshot(inputs, target, progress.clone());
+        let store = local_store(inputs).map_err(with_endpoints_hint)?;
+        let work = save_local(store, target, progress.clone());
         progress::run_with_progress(&progress, work).await.map_err(with_endpoints_hint)?
     };
 
@@ -233,7 +231,14 @@ fn print_saved(
     is_remote: bool,
     global: &GlobalArgs,
 ) {
-    let SnapshotNotes { source, warning } = notes;
+    let SnapshotNotes { source, warning, pki_dir } = notes;
+    if let Some(pki_dir) = pki_dir {
+        print_error(format!(
+            "note: a snapshot lacks the cluster's CA. Keep a secret copy of {} too: without it, a \
+             restore on a new machine locks out every client",
+            printable(pki_dir)
+        ));
+    }
     let source_line = format!("Source    {}", printable(source));
     let may_be_drop_in = is_remote || warning.is_some();
     let other = if may_be_drop_in { "as docs/backups.md says; on a node: " } else { "" };
@@ -346,189 +351,6 @@ fn snapshot_to_json(snapshot: &ListedSnapshot) -> Value {
         "damage": damaged,
         "newer": newer,
     })
-}
-
-async fn run_restore(args: &RestoreArgs, global: &GlobalArgs) -> Result<(), Failure> {
-    let &RestoreArgs { dry_run, skip_hash_check, .. } = args;
-    let options = RestoreOptions { file: args.file.clone(), skip_hash_check, dry_run };
-    if global.data_dir().is_none()
-        && let Some(path) = upload_path(&environment_variables(), dry_run)?
-    {
-        return upload_to_pod_member(args, options, path, global).await;
-    }
-    match member_to_restore(args, global)? {
-        Some(member) => restore_member(&member, args, options, global).await,
-        None => restore_node(args, options, global).await.map_err(with_member_hint),
-    }
-}
-
-/// Plans the restore of this node, prints the plan, and carries it out once it is confirmed.
-async fn restore_node(
-    args: &RestoreArgs,
-    options: RestoreOptions,
-    global: &GlobalArgs,
-) -> Result<(), Failure> {
-    let &RestoreArgs { dry_run, bump_revision: bump, .. } = args;
-    let mut inputs = global.config_inputs();
-    inputs.node_name.clone_from(&args.node_name);
-    inputs.port_offset = args.port_offset;
-
-    let progress = Progress::default();
-    let archive = archive_to_restore(args, global)?;
-    let planning = move |progress: &Progress| {
-        // `chosen` describes the state that is taken from an archive; a snapshot file has none.
-        let mut chosen = None;
-        let fetch = || {
-            let Some((settings, wanted)) = archive else { return Ok(None) };
-            let (state, fetched) = restore_to_temporary_file(&settings, &wanted, bump, progress)?;
-            chosen = Some(state);
-            Ok(Some(fetched))
-        };
-        Ok((plan_restore(&inputs, &options, fetch, progress)?, chosen))
-    };
-    let (mut planned, chosen) = progress::run_blocking_with_progress(&progress, planning).await?;
-    // These flags set how far the revision of the restored store is raised.
-    planned.raise(args.above_revision, args.bump_revision)?;
-
-    let mut plan = plan_to_json(&planned.plan);
-    if let Some(chosen) = &chosen {
-        plan["archive"] = json!(chosen);
-    }
-    plan["writesArchive"] = json!(planned.archive());
-
-    match global.format() {
-        OutputFormat::Json if dry_run => print(&plan),
-        OutputFormat::Json => {}
-        OutputFormat::Text => {
-            if let Some(chosen) = &chosen {
-                print(format!("Archive      {}", chosen.summary_line()));
-            }
-            print(describe_restore_plan(&planned.plan, Timestamp::now()));
-        }
-    }
-    // With JSON, standard output must hold nothing but the JSON.
-    match global.format() {
-        OutputFormat::Json => print_error(planned.warning()),
-        OutputFormat::Text => print(planned.warning()),
-    }
-    if let Some(chosen) = &chosen {
-        warn_of_missing_writes(chosen.lost_until);
-    }
-    if let Some(url) = planned.archive()
-        && global.format() == OutputFormat::Text
-    {
-        print(format!("Writes to    the archive {}, as a new timeline", printable(&url)));
-        print("             for a trial, set KAT_ARCHIVE=off for every start of this node");
-    }
-
-    if dry_run {
-        return Ok(());
-    }
-    let cluster = &planned.plan.cluster;
-    confirm_cluster_name(args.confirm.as_deref(), cluster, "", progress::read_line).await?;
-    let restored =
-        progress::run_blocking_with_progress(&progress, |progress| planned.carry_out(progress))
-            .await?;
-
-    if global.format() == OutputFormat::Json {
-        print(json!({ "restored": plan, "oldDataDir": restored.old }));
-        return Ok(());
-    }
-    if let Some(old) = restored.old {
-        print(format!("\nThe old store is kept in {}", printable_path(&old)));
-    }
-    print(format!("This node is a cluster of one now.\nNext         {}", restored.next));
-    print("             kat-agent token create   lets another node join");
-    Ok(())
-}
-
-/// Passes a snapshot to the member in this Kubernetes pod, which is waiting to restore one. The
-/// member has no data yet, so the command needs no confirmation.
-async fn upload_to_pod_member(
-    args: &RestoreArgs,
-    options: RestoreOptions,
-    path: PathBuf,
-    global: &GlobalArgs,
-) -> Result<(), Failure> {
-    if args.above_revision.or(args.bump_revision).is_some()
-        || archive_to_restore(args, global)?.is_some()
-    {
-        let fix = "name only a snapshot; for an archive, set the chart's archive.restore";
-        return Err(Report::usage("a pod takes no archive and no revision here", fix).into());
-    }
-
-    let work = move |progress: &Progress| Ok(upload_snapshot(&options, &path, progress)?);
-    let revision = progress::run_blocking_with_progress(&Progress::default(), work).await?;
-    let next = if args.dry_run { "" } else { ". This pod restores it now, and the others join" };
-    match global.format() {
-        OutputFormat::Json => print(json!({ "revision": revision })),
-        OutputFormat::Text => {
-            print(format!("The snapshot of revision {revision} is intact{next}."));
-        }
-    }
-    Ok(())
-}
-
-fn plan_to_json(plan: &RestorePlan) -> Value {
-    json!({
-        "file": plan.file.to_string_lossy(),
-        "saved": plan.saved.map(|time| time.to_string()),
-        "modified": plan.modified.map(|time| time.to_string()),
-        "savedBy": plan.saved_by,
-        "revision": plan.revision,
-        "revisionReplaced": plan.revision_replaced,
-        "revisionKnown": plan.revision_known,
-        "revisionAfter": plan.revision_after,
-        "keys": plan.keys,
-        "users": plan.users,
-        "cluster": plan.cluster,
-        "uid": plan.uid,
-        "node": plan.node,
-        "dataDir": plan.data_dir,
-        "hasOldStore": plan.has_old_store,
-    })
-}
-
-/// Describes a restore for the operator who has to confirm it.
-fn describe_restore_plan(plan: &RestorePlan, now: Timestamp) -> String {
-    let mut lines = Vec::new();
-    let mut line = |name: &str, what: String| lines.push(format!("{name:<13}{}", printable(&what)));
-    line("Snapshot", plan.file.display().to_string());
-    let saved = plan.saved.map_or("at an unknown time".to_owned(), |time| {
-        format!("{} ago, at {time:.0}", format_age(now.duration_since(time)))
-    });
-    let by = plan.saved_by.as_ref().map_or("etcd".to_owned(), |name| format!("cluster {name}"));
-    line("Saved", format!("{saved}, by {by}"));
-    if let (None, Some(time)) = (plan.saved, plan.modified) {
-        line("", format!("the file was written or copied at {time:.0}"));
-    }
-
-    line("Revision", format!("{}, raised to {}", plan.revision, plan.revision_after));
-    if plan.revision_known > plan.revision {
-        line("", format!("the cluster had reached {}", plan.revision_known));
-    }
-    // Without a readable old store, the plan cannot tell which revisions clients have seen.
-    if plan.revision_replaced.is_none() {
-        let after = plan.revision_after;
-        line("", format!("if clients have seen {after} or more, give --above-revision"));
-    }
-
-    line("Keys", plan.keys.to_string());
-    let users = match plan.users.len() {
-        0 => "none".to_owned(),
-        count @ 1..=10 => format!("{count}: {}", plan.users.join(", ")),
-        count => count.to_string(),
-    };
-    line("Users", users);
-
-    line("Cluster", format!("{}  (uid {})", plan.cluster, plan.uid));
-    line("Node", format!("{}, in {}", plan.node, plan.data_dir.display()));
-    if plan.has_old_store {
-        line("Replaced", "the store of this node, which is kept beside the new one".to_owned());
-    }
-
-    let text = lines.join("\n");
-    format!("{text}\n\nThis node becomes a cluster of one. Other nodes have to join it again.")
 }
 
 /// Formats an age; a time in the future is 0s ago.

@@ -15,11 +15,13 @@ use crate::global::{GlobalArgs, environment_variables, print_error};
 use crate::local_store::probe_default_endpoint;
 use kat_archive::{Archive, Error, Key, Moment, RestoreTarget, Scratch, Settings, VARIABLES};
 use kat_core::store::unquoted;
-use kat_node::admin::QueryTarget;
-use kat_node::{Progress, place_of};
+use kat_node::place_of;
+use kat_ops::admin::QueryTarget;
+use kat_server::data_dir::DataDir;
 use kat_server::errors::{Failure, Kind, Report};
 use kat_server::member::archive::{ArchiveState, STANDING};
 use kat_server::member::status::PingResponse;
+use kat_server::snapshot::Progress;
 
 const ARCHIVE_QUERY_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -98,7 +100,7 @@ impl ArchiveSourceArgs {
         };
 
         let data_dir =
-            global.data_dir().map(Into::into).or(place.map(|place| place.paths.data_dir));
+            global.data_dir().map(DataDir::new).or(place.map(|place| place.paths.data_dir));
         Ok(Some(match data_dir {
             Some(data_dir) => settings.in_data_dir(&data_dir),
             None => settings,

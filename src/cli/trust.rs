@@ -8,7 +8,7 @@ use serde_json::json;
 
 use crate::confirm::confirm_cluster_id;
 use crate::global::GlobalArgs;
-use kat_node::admin::QueryTarget;
+use kat_ops::admin::QueryTarget;
 use kat_server::errors::{Failure, Kind, Report};
 use kat_server::log::printable;
 use kat_server::member::scrub::{Arguments, FindingKind, QUERY, ScrubStatus, TRUST_QUERY};

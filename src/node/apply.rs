@@ -17,12 +17,12 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use tokio::time::{Instant, sleep};
 
-use crate::admin::ErrorResponse;
 use crate::context::config_file::ConfigFile;
 use crate::context::node::NodeContext;
 use crate::data_dir::place;
 use crate::keys;
 use crate::options::store_quota_bytes;
+use kat_ops::admin::ErrorResponse;
 use kat_proto::ids::Revision;
 use kat_proto::units;
 use kat_server::config::{
@@ -112,7 +112,7 @@ async fn handle_apply_config(
         ApplyScope::Edited => {
             read_own_file(&local, record.newest_config()).edits(&file, &record.cluster_name)
         }
-        ApplyScope::All => file.clone(),
+        ApplyScope::All => file.in_cluster(&record.cluster_name),
     };
     if wanted.cluster != record.cluster_name {
         let theirs = &wanted.cluster;

@@ -26,6 +26,9 @@ pub(super) const CLUSTER_UID_KEY: &str = "/kat/config/cluster_uid";
 pub(super) const CLUSTER_NAME_KEY: &str = "/kat/config/cluster_name";
 pub(super) const CLUSTER_CONFIG_KEY: &str = "/kat/config/cluster_config";
 
+/// The prefix of the join tokens, which a restore leaves out.
+pub(super) const TOKEN_KEY_PREFIX: &str = "/kat/join/tokens/";
+
 /// The field of the stored configuration that holds the cluster UID.
 const UID_FIELD: &str = "clusterUID";
 /// How long to wait before accepting a changed configuration that has no UID field. If a mirror

@@ -1,15 +1,14 @@
 //! A node of a KAT cluster: a member of the store, with certificates, backups and a status.
 //!
 //! ```text
-//!   dropin/       restore and recovery of a drop-in member, which has no node
 //!   commands/     the functions behind the commands: init, join, run, recover, snapshot, status …
 //!   runtime/      the running node: lifecycle, periodic tasks, HTTP routes
-//!   features      apply · dashboard/ · moves/ · survivors · backup/ · access/ · options ·
+//!   features      apply · page · moves/ · backup/ · access/ · options ·
 //!                 status/ · space/ · join/ · certificates · retirement · election · keys · ports ·
 //!                 candidates
 //!   context/      the state that the features share
 //!   data_dir/     paths, `kat-state.json`, and the errors for an unusable directory
-//!   admin/ · pki/ the Unix socket of local commands · node and client certificates
+//!   pki/          node and client certificates
 //!   files         small operations on files
 //!   systemctl     starts and stops the service
 //! ```
@@ -26,29 +25,26 @@
 //! This crate is internal to `kat`, and has no stable interface.
 
 mod access;
-pub mod admin;
 mod apply;
 mod backup;
 mod candidates;
 mod certificates;
 mod commands;
 mod context;
-mod dashboard;
 mod data_dir;
-pub mod dropin;
 mod election;
 mod files;
 mod join;
 mod keys;
 mod moves;
 mod options;
+mod page;
 mod pki;
 mod ports;
 mod retirement;
 mod runtime;
 mod space;
 mod status;
-mod survivors;
 mod systemctl;
 
 #[cfg(test)]
@@ -61,10 +57,6 @@ mod seed;
 
 pub use access::wire::{LagCause, LaggingMember, RevocationResult, RotationGoal, RotationState};
 pub use apply::{AppliedConfig, ApplyScope, apply_config};
-pub use backup::Progress;
-pub use backup::directory::BACKUP_RECORD_FILE;
-pub use backup::partial::{PartialFile, cannot_write};
-pub use backup::revision::check_revision_flags;
 pub use commands::cert::{
     CertificateTerms, ClientFiles, issue_certificate, list_certificates, write_certificate,
 };
@@ -78,26 +70,15 @@ pub use commands::members::{create_token, delete_token, list_tokens, remove_memb
 pub use commands::recover::{StoppedNode, examine};
 pub use commands::run::{run, run_or_init};
 pub use commands::snapshot_list::{ListedSnapshot, list as list_snapshots};
-pub use commands::snapshot_restore::{
-    ArchiveSnapshot, PlannedRestore, RestoreOptions, RestorePlan, RestoreResult, plan_restore,
-};
-pub use commands::snapshot_save::{
-    SavedSnapshot, SnapshotNotes, SnapshotTarget, save_remote, save_snapshot,
-};
-pub use commands::snapshot_series::save_to_series;
-pub use commands::snapshot_upload::upload_snapshot;
+pub use commands::snapshot_restore::{NodeRestore, plan_restore};
+pub use commands::snapshot_save::local_store;
 pub use commands::start_check::check_start;
 pub use commands::status::{StoppedStatus, verdict};
 pub use commands::token_file::{read as read_secret, unreadable as unreadable_token};
-pub use context::facts::{
-    Alarm, AuthorityFacts, Backup, Checks, DiskSpace, Fault, Health, KatLeader, LargePrefix,
-    LogPosition, MemberState, NodeFacts, NodeStatus, Role,
-};
-pub use dashboard::{node_page_link, serve as serve_dashboard};
 pub use data_dir::paths::{Paths, choose as choose_paths};
 pub use data_dir::place::{local_node, of as place_of};
 pub use data_dir::remember::{client_certificate, endpoint, endpoints_of_members, remember};
 pub use join::{JoinProgress, NewToken, OnJoinProgress, Removal, TokenRow};
 pub use moves::reconnect::{ROUTE as RECONNECT, Reconnection};
+pub use page::node_page_link;
 pub use runtime::lifecycle::{OnReady, ReadyInfo};
-pub use status::{ClusterSetup, Verdict, at_endpoints, direct_fixes, judge};

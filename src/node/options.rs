@@ -1,17 +1,17 @@
 //! Derives the options of a node's member from the node's configuration.
 
-use std::path::Path;
 use std::time::Duration;
 
 use crate::{join, keys, space};
 use kat_core::replica;
 use kat_server::config::{Config, Spec};
+use kat_server::data_dir::DataDir;
 use kat_server::member::{self, HistoryRetention, lease_ttl_min};
 use kat_wire::api;
 
 /// Returns the raft and store options. The store's quota may depend on the size of the file system
 /// that holds `data_dir`.
-pub(super) fn replica_options(config: &Config, data_dir: &Path) -> replica::Options {
+pub(super) fn replica_options(config: &Config, data_dir: &DataDir) -> replica::Options {
     member::replica_options(
         &api_options(config),
         store_quota_bytes(config.spec.store_quota_mib, data_dir),
@@ -35,7 +35,7 @@ pub(super) fn api_options(config: &Config) -> api::Options {
 
 /// Converts a value of `storeQuotaMiB` to the store's quota in bytes. For 0, the quota is a share
 /// of the data directory's file system.
-pub(super) fn store_quota_bytes(mib: u64, data_dir: &Path) -> i64 {
+pub(super) fn store_quota_bytes(mib: u64, data_dir: &DataDir) -> i64 {
     let bytes = match mib {
         0 => space::default_quota(data_dir),
         mib => mib.saturating_mul(1 << 20),

@@ -5,7 +5,6 @@
 //! cannot rely on each other. All other files stay, because the removal may be a mistake.
 
 use std::fs;
-use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -14,9 +13,8 @@ use futures::stream::FuturesUnordered;
 
 use crate::data_dir::copy;
 use crate::data_dir::paths::Paths;
-use crate::data_dir::state_file::{DataDirContents, NodeState, OLD_DIR_SUFFIX, inspect_data_dir};
+use crate::data_dir::state_file::{DataDirContents, NodeState, inspect_data_dir};
 use crate::pki::{Pki, delete_ca_keys, retire_pki_files, usable_ca_keys};
-use kat_proto::paths::with_suffix;
 use kat_server::errors::Report;
 use kat_server::member::repair::read_peers;
 use kat_wire::api::AgentClient;
@@ -66,14 +64,11 @@ pub(super) async fn retire_keys_if_removed(paths: &Paths) {
 pub(super) async fn delete_confirmed_ca_keys(paths: &Paths) -> Result<bool, Report> {
     let confirmed = ask_voters(paths).await;
     let mut directories = Vec::new();
-    if let Some(parent) = paths.data_dir.parent() {
-        // A restore has moved the earlier data directory there.
-        let prefix = with_suffix(&paths.data_dir, OLD_DIR_SUFFIX).into_os_string();
-        list_directories(parent, 1, &mut directories);
-        directories.retain(|it| it.as_os_str().as_bytes().starts_with(prefix.as_bytes()));
-    }
-    for root in [directories.clone(), vec![paths.data_dir.clone(), paths.pki_dir.clone()]].concat()
-    {
+    // A restore has moved the earlier data directory beside this one.
+    let kept = paths.data_dir.kept_files().into_iter().map(|kept| kept.path);
+    let beside = kept.filter(|path| !path.starts_with(&paths.data_dir));
+    for root in beside.chain([paths.data_dir.to_path_buf(), paths.pki_dir.clone()]) {
+        directories.push(root.clone());
         list_directories(&root, SEARCH_DEPTH_MAX, &mut directories);
     }
 

@@ -1,16 +1,16 @@
 //! Controls this machine's service, `kat-agent.service`, through `systemctl`.
 
 use std::env;
-use std::path::Path;
 use std::process::{self, Command};
 
 use jiff::Timestamp;
 
+use kat_server::data_dir::DataDir;
 use kat_server::errors::Report;
 use kat_server::process::{SERVICE_UNIT, is_inside_service, is_of_service};
 
 /// Returns whether this command can start and stop the node of a data directory as the service.
-pub(crate) fn controls(data_dir: &Path) -> bool {
+pub(crate) fn controls(data_dir: &DataDir) -> bool {
     // An operator's own unit may run `kat-agent join`, which must not restart itself.
     !is_inside_service()
         && is_of_service(data_dir)

@@ -130,7 +130,7 @@ impl Kind {
     pub const NO_MEMBER: Kind = Kind("KAT-E0505", 2);
     /// The other members reject this member.
     pub const EXCLUDED: Kind = Kind("KAT-E0506", 8);
-    /// A restore or recovery replaced this node's cluster; the node must join again.
+    /// A restore or recovery replaced this member's cluster; the member must join again.
     pub const REPLACED: Kind = Kind("KAT-E0509", 13);
     /// The automatic join must wait: the token file is missing, or a voter is down.
     pub const JOIN_LATER: Kind = Kind("KAT-E0511", 7);

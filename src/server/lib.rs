@@ -1,14 +1,17 @@
 //! Runs a cluster member: its data directory, its lifecycle and its background tasks.
 //!
 //! ```text
-//!   embed ─ dropin ─ migration ─ member ─ process ─ log ─ errors ─ config
+//!   embed ─ dropin ─ migration ─ restore ─ snapshot ─ member
+//!         ─ process ─ data_dir ─ log ─ errors ─ config
 //! ```
 //!
 //! - [`embed`] starts a member inside another Rust program.
 //! - [`dropin`] implements `kat-agent etcd`, which replaces an etcd server.
 //! - [`migration`] takes over the data directory of stock etcd, and converts it back.
+//! - [`restore`] makes a member from a snapshot, in every mode; [`snapshot`] reads such files.
 //! - [`member`] has what all members share: embedded members, drop-in members and nodes.
 //! - [`process`] handles signals, resource limits and panics; [`log`] writes log lines.
+//! - [`data_dir`] names the files of a data directory, and installs, keeps and deletes stores.
 //! - [`errors`] defines the errors that the operator sees, and their exit codes.
 //! - [`config`] parses `cluster.kat` and its overrides.
 //!
@@ -18,6 +21,8 @@
 #![cfg_attr(not(feature = "program"), allow(unused, reason = "only journald uses some items"))]
 
 pub mod config;
+#[allow(missing_docs, reason = "no user reads it; fields and getters explain themselves")]
+pub mod data_dir;
 pub mod dropin;
 pub mod embed;
 pub mod errors;
@@ -29,6 +34,10 @@ pub mod member;
 pub mod migration;
 #[allow(missing_docs, reason = "no user reads it; fields and getters explain themselves")]
 pub mod process;
+#[allow(missing_docs, reason = "no user reads it; fields and getters explain themselves")]
+pub mod restore;
+#[allow(missing_docs, reason = "no user reads it; fields and getters explain themselves")]
+pub mod snapshot;
 
 #[cfg(test)]
 #[path = "../../tests/properties.rs"]

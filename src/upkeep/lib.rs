@@ -70,6 +70,7 @@
 
 mod beacon;
 pub mod corruption;
+pub mod fence;
 pub mod hashes;
 mod host;
 pub mod messages;

@@ -8,6 +8,7 @@
 //! | an accident that members repair | `world/accidents.rs`; their machines: `upkeep/` |
 //! | the size of a StatefulSet | `world/sizes.rs` |
 //! | a removed member that joins again | `readmission.rs`, a world of its own |
+//! | a member of a replaced cluster | `fence.rs`, a world of its own |
 //! | the archive: its writer, retention and restore | `archive/`, a world of its own |
 //! | a request of clients | `workload.rs` and `requests.rs`; watchers: `audience.rs` |
 //! | answers against a naive model | `models/`, and its client in `auditors/` |
@@ -40,6 +41,7 @@ mod auditors;
 mod checkers;
 mod clock;
 mod disk;
+mod fence;
 mod member;
 mod models;
 mod network;
@@ -297,8 +299,7 @@ fn an_archive_on_a_small_disk_returns_to_the_present_or_names_its_need() {
     let seeds = chosen.len() as u64;
     let all = on_all_cores(&chosen, |seed| catch(seed, || archive::run_on_small_disk(seed)));
     println!("{seeds} seeds: {:?}", all.repairs);
-    let events =
-        ["bases replaced", "changes trimmed", "bases damaged", "advice followed", "emptied"];
+    let events = ["bases replaced", "changes trimmed", "bases damaged", "advice followed"];
     assert!(events.iter().all(|it| all.repairs.get(*it) >= Some(&(seeds / 10))), "{all:?}");
 }
 

@@ -7,19 +7,33 @@ use super::scanner::{File, Finding};
 /// The modules of a layer in their order: each may import only those after it. Modules in one
 /// entry do not import each other.
 const ORDER: &[(&str, &[&str])] = &[
-    ("server", &["embed", "dropin", "migration", "member", "process", "log", "errors", "config"]),
+    (
+        "server",
+        &[
+            "embed",
+            "dropin",
+            "migration",
+            "restore",
+            "snapshot",
+            "member",
+            "process",
+            "data_dir",
+            "log",
+            "errors",
+            "config",
+        ],
+    ),
+    ("ops", &["dashboard recovery restoring", "host", "saving status", "admin"]),
     (
         "node",
         &[
-            "dropin",
             "commands",
             "runtime",
-            "apply dashboard moves",
+            "apply moves page",
             "backup",
-            "access",
             "options",
             "join",
-            "survivors",
+            "access",
             "status",
             "space",
             "certificates retirement",
@@ -27,7 +41,6 @@ const ORDER: &[(&str, &[&str])] = &[
             "candidates",
             "context",
             "data_dir",
-            "admin",
             "pki",
             "files systemctl",
         ],
@@ -66,14 +79,6 @@ const ORDER: &[(&str, &[&str])] = &[
     ("net", &["channel", "connector", "dial", "resolver tls", "filter http2 io"]),
 ];
 
-/// Files that import a module above their own, and that module. This list only shrinks.
-const UPWARD: &[(&str, &str)] = &[
-    ("src/node/join/cluster_routes.rs", "access"),
-    ("src/node/join/removal.rs", "access"),
-    ("src/node/moves/follow.rs", "runtime"),
-    ("src/node/space/room.rs", "backup"),
-];
-
 /// The most files that may import one another in a circle; this number only falls.
 const CIRCLE_MAX: usize = 2;
 
@@ -91,7 +96,7 @@ pub(super) fn order(files: &[File]) -> Vec<Finding> {
             for (at, imported) in imports(file, &by_path) {
                 let Some(to) = child(parent, by_path[imported]) else { continue };
                 let is_upward = to != from && place(order, to).is_some_and(|at| at <= at_from);
-                if is_upward && !UPWARD.contains(&(&file.path, to)) {
+                if is_upward {
                     let advice = format!("`{from}` may not import `{to}`, which is not below it");
                     found.push(file.at(at, advice));
                 }

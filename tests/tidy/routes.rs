@@ -11,7 +11,8 @@ const LISTENERS: &[(&str, &[&str])] = &[
     ("src/server/", &["peer"]),
     ("src/wire/api/proxy/", &["proxy"]),
     ("src/wire/api/", &["client", "peer"]),
-    ("src/node/dashboard/", &["page", "admin"]),
+    ("src/ops/dashboard/", &["page"]),
+    ("src/node/page.rs", &["page", "admin"]),
     ("src/node/", &["admin", "join", "peer"]),
 ];
 

@@ -12,7 +12,7 @@
 mod abilities;
 mod accounts;
 mod changing;
-mod disasters;
+pub(crate) mod disasters;
 mod faults;
 mod founding;
 mod half_restored;
@@ -22,7 +22,7 @@ mod locking;
 mod operating;
 mod power_cuts;
 mod readmission;
-mod rebuilding;
+pub(crate) mod rebuilding;
 mod recovery;
 pub(crate) mod replacing;
 mod scrubbing;

@@ -16,13 +16,12 @@ use crate::env;
 use crate::global::{GlobalArgs, OutputFormat, block_on, print};
 use crate::table::format_table;
 use crate::token::parse_ttl;
-use kat_node::{
-    ClusterSetup, Fault, Health, MemberState, NodeFacts, NodeStatus, Role, StoppedStatus, Verdict,
-    direct_fixes,
-};
+use kat_node::StoppedStatus;
+use kat_ops::status::{ClusterSetup, Verdict, direct_fixes};
 use kat_proto::units::{duration, size};
 use kat_server::errors::{Failure, Kind};
 use kat_server::log::printable;
+use kat_server::member::status::facts::{Fault, Health, MemberState, NodeFacts, NodeStatus, Role};
 
 const EXAMPLES: &str = "Examples:
   kat-agent status                  the cluster as this node sees it, or why the node is stopped

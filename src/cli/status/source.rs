@@ -6,10 +6,12 @@ use tokio::time::sleep;
 
 use crate::endpoints::{EndpointArgs, with_endpoints_hint};
 use crate::global::{GlobalArgs, OutputFormat, print_error};
-use kat_node::admin::RemoteCluster;
-use kat_node::{Health, StoppedStatus, Verdict, at_endpoints, verdict};
+use kat_node::{StoppedStatus, verdict};
+use kat_ops::admin::RemoteCluster;
+use kat_ops::status::{Verdict, at_endpoints};
 use kat_server::errors::{Failure, Kind};
 use kat_server::log::printable;
+use kat_server::member::status::facts::Health;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How often a waiting command says what it waits for.

@@ -11,7 +11,7 @@ use super::screen::{InputMode, KEY_BINDINGS_HELP, Screen, VIEWS};
 use super::terminal::{self, Terminal};
 use crate::endpoints::EndpointArgs;
 use crate::global::{GlobalArgs, OutputFormat, block_on};
-use kat_node::admin::QueryTarget;
+use kat_ops::admin::QueryTarget;
 use kat_server::errors::{Failure, Report};
 use kat_server::member::top::{Arguments, MEMBER_TIMEOUT};
 

@@ -39,7 +39,7 @@ impl History {
 
     /// Reads the cluster's fingerprint from a raft log. Logs of earlier releases have none, and a
     /// new member's log has none until the leader contacts that member.
-    pub(crate) fn read_from_log(log: &dyn Engine) -> Option<History> {
+    pub fn read_from_log(log: &dyn Engine) -> Option<History> {
         let (revision, checksum) = read_meta_pair(log, b"history").ok()?;
         let (_, run) = read_meta_pair(log, b"run").ok()?;
         Some(History { revision, checksum, run })

@@ -461,7 +461,9 @@ impl Replica {
         let index = LogIndex(index.parse().ok()?);
         let shared = &self.shared;
         if shared.progress.applied_index() < index {
-            self.await_applied_within(index, shared.timings.request_timeout).await.ok()?;
+            // A token's entry is committed, so a read covers it. The index of a token from before a
+            // restore may never be reached, and its client must learn at once to log in again.
+            self.linearize().await.ok()?;
         }
         let (user, password) = shared.tokens.authenticate(token, shared.now(), ttl)?;
         // The applier changes a password first and drops the tokens of its user a little later.

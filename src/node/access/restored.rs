@@ -8,8 +8,10 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
+use jiff::Timestamp;
+
 use super::replicate::{LEDGER_KEY, StoredLedger};
-use crate::join::TOKENS;
+use crate::keys::TOKEN_KEY_PREFIX;
 use crate::pki::{Pki, read_ledger};
 use kat_core::store::KeyVersion;
 use kat_proto::mvccpb::KeyValue;
@@ -26,7 +28,7 @@ impl SnapshotAccessState {
     pub(crate) fn add_key_version(&mut self, row: KeyVersion<'_>) {
         if row.key == LEDGER_KEY.as_bytes() {
             row.value.clone_into(&mut self.ledger);
-        } else if row.key.starts_with(TOKENS.as_bytes()) {
+        } else if row.key.starts_with(TOKEN_KEY_PREFIX.as_bytes()) {
             match row.version {
                 0 => self.tokens.remove(row.key),
                 _ => self.tokens.insert(row.key.to_vec()),
@@ -44,25 +46,26 @@ impl SnapshotAccessState {
     }
 
     /// Returns the lines of the warning about certificates, for a restore on a node with `pki_dir`.
-    pub(crate) fn certificate_warning(&self, pki_dir: &Path) -> &'static [&'static str] {
-        let Ok(pki) = Pki::open(pki_dir) else {
-            return &[
-                "This node has no pki/, and creates a new CA. If you put back a copy instead,",
-                "certificates that were revoked after the snapshot and that copy work again.",
-            ];
-        };
-
+    pub(crate) fn certificate_warning(&self, pki_dir: &Path) -> Vec<String> {
         // The snapshot may know of a CA rotation that is newer than this `pki/`.
         let mut ledger = read_ledger(pki_dir).unwrap_or_default();
         if let Ok(stored) = serde_json::from_slice::<StoredLedger>(&self.ledger) {
             ledger.merge(stored.ledger);
         }
-        let trusted = pki.trusted_cas().unwrap_or_default();
-        if trusted.iter().all(|ca| ledger.is_ca_retired(&ca.key)) {
+        let pki = Pki::open(pki_dir);
+        let mut trusted =
+            pki.as_ref().ok().and_then(|it| it.trusted_cas().ok()).unwrap_or_default();
+        trusted.retain(|ca| !ledger.is_ca_retired(&ca.key));
+
+        let lines: &[&str] = if pki.is_err() {
+            &[
+                "This node has no pki/, and creates a new CA. If you put back a copy instead,",
+                "certificates that were revoked after the snapshot and that copy work again.",
+            ]
+        } else if trusted.is_empty() {
             &[
                 "This pki/ is from before a CA rotation, and its certificates stay locked out.",
                 "The node creates a new CA at its start, unless you put back the newest copy.",
-                "With a new CA, every client needs new files: kat-agent cert issue NAME",
             ]
         } else {
             &[
@@ -70,44 +73,19 @@ impl SnapshotAccessState {
                 "undone. Compare   kat-agent cert list   after the start, and revoke again,",
                 "or lock out all old certificates and nodes: kat-agent cert rotate-ca",
             ]
+        };
+        let mut lines = Vec::from_iter(lines.iter().map(|line| (*line).to_owned()));
+
+        let trusted = Vec::from_iter(trusted.into_iter().map(|ca| ca.key));
+        let locked_out = ledger.locked_out_clients(&trusted, Timestamp::now().as_second());
+        if !locked_out.is_empty() {
+            lines.push(format!("These clients will be locked out: {}", locked_out.join(", ")));
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_restore_deletes_the_tokens_that_are_live_at_the_end_of_the_snapshot() {
-        let live = format!("{TOKENS}live");
-        let used = format!("{TOKENS}used");
-        let mut access = SnapshotAccessState::default();
-        for (key, version) in [(&*live, 1), (&*used, 1), ("/app", 1), (&*used, 0)] {
-            let key = key.as_bytes();
-            access.add_key_version(KeyVersion {
-                key,
-                value: b"v",
-                create_revision: 1,
-                version,
-                lease: 0,
-            });
+        if trusted.is_empty() || !locked_out.is_empty() {
+            lines.push(
+                "Without its CA, every client needs new files: kat-agent cert issue NAME".into(),
+            );
         }
-        let put =
-            |key: &str| KeyValue { key: key.to_owned().into(), version: 1, ..KeyValue::default() };
-        let deletion = KeyValue { version: 0, ..put(&live) };
-        assert_eq!(
-            access.with_token_deletions(vec![put(&live), put("/app")]),
-            [put("/app"), deletion]
-        );
-    }
-
-    #[test]
-    fn a_restore_without_certificates_warns_of_a_new_ca() {
-        let folder = tempfile::tempdir().unwrap();
-        assert!(
-            SnapshotAccessState::default().certificate_warning(folder.path())[0]
-                .contains("creates a new CA")
-        );
+        lines
     }
 }

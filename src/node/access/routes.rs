@@ -11,10 +11,10 @@ use super::others::{REPLACES_KEY_ROUTE, REVOCATION_DIGEST_ROUTE, rotation_readin
 use super::replicate::{NEW_CA_KEY_ROUTE, refresh_ledger};
 use super::revoke::{check_revocable, revoke_certificates};
 use super::rotate::rotate_ca;
-use crate::admin::{JsonResult, json_post_route};
 use crate::context::node::NodeContext;
 use crate::pki::usable_ca_keys;
 use kat_core::tasks::spawn_blocking;
+use kat_ops::admin::{JsonResult, json_post_route};
 use kat_wire::transport::CA_KEYS_PATH;
 
 /// The join port route that returns each new CA's certificate, endorsed by the CA before it.

@@ -11,9 +11,10 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-use super::names::BackupOwner;
 use crate::data_dir::state_file::{DataDirContents, inspect_data_dir};
 use crate::files::{read_json, write_json};
+use kat_server::data_dir::DataDir;
+use kat_server::snapshot::BackupOwner;
 
 const CLAIM_FILE_SUFFIX: &str = ".owner";
 
@@ -22,14 +23,17 @@ const CLAIM_FILE_SUFFIX: &str = ".owner";
 #[serde(rename_all = "camelCase")]
 pub(super) struct BackupDirClaim {
     /// The node's data directory, with symbolic links resolved.
-    pub(super) data_dir: PathBuf,
+    pub(super) data_dir: DataDir,
     host: String,
 }
 
 impl BackupDirClaim {
     /// Creates the claim for a data directory on this machine.
-    pub(super) fn for_data_dir(data_dir: &Path) -> io::Result<BackupDirClaim> {
-        Ok(BackupDirClaim { data_dir: fs::canonicalize(data_dir)?, host: host_name() })
+    pub(super) fn for_data_dir(data_dir: &DataDir) -> io::Result<BackupDirClaim> {
+        Ok(BackupDirClaim {
+            data_dir: DataDir::new(fs::canonicalize(data_dir)?),
+            host: host_name(),
+        })
     }
 
     /// Writes the claim into a backup directory, unless it is there already.
@@ -44,7 +48,7 @@ impl BackupDirClaim {
             return false;
         }
         match inspect_data_dir(&self.data_dir) {
-            Ok(DataDirContents::Node(record)) => BackupOwner::from_record(&record).uid != owner.uid,
+            Ok(DataDirContents::Node(record)) => record.backup_owner().uid != owner.uid,
             Ok(_) => true,
             // The directory may belong to another user.
             Err(_) => false,

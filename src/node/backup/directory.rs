@@ -14,19 +14,17 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 
 use super::claims::{self, BackupDirClaim};
-use super::names::BackupOwner;
-use crate::data_dir::lineage::read_predecessor_ids;
 use crate::data_dir::paths::{Paths, choose};
 use crate::data_dir::place::{self, DataDirectory};
 use crate::data_dir::state_file::{DataDirContents, inspect_data_dir};
 use crate::files::{read_json, write_json};
 use kat_proto::paths::with_suffix;
 use kat_server::config::{Inputs, Purpose, load};
+use kat_server::data_dir::{DataDir, MemberDir, MemberFile};
 use kat_server::errors::{Failure, Report};
-use kat_server::member::{MEMBER, SeenMount, check_backup_dir, separate_mount_point};
-
-/// The file in the `member` directory that records the location of the backups.
-pub const BACKUP_RECORD_FILE: &str = "backups.json";
+use kat_server::member::lineage::read_predecessor_ids;
+use kat_server::member::{SeenMount, check_backup_dir, separate_mount_point};
+use kat_server::snapshot::BackupOwner;
 
 /// The default data and backup directories, for a user and for the system, relative to their common
 /// parent.
@@ -38,7 +36,7 @@ const DEFAULT_DIR_LAYOUTS: [(&str, &str); 2] =
 #[serde(rename_all = "camelCase")]
 struct BackupDirRecord {
     /// The data directory, with links resolved. A copy of it elsewhere does not own the backups.
-    data_dir: PathBuf,
+    data_dir: DataDir,
     backup_path: PathBuf,
     /// The mount point that `backup_path` was below.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -94,7 +92,7 @@ fn is_claimed_by_other(paths: &Paths) -> bool {
         return false;
     };
 
-    let owner = BackupOwner::from_record(&record);
+    let owner = record.backup_owner();
     let mut claims = claims::read_cluster_claims(&paths.backup_path, &owner);
     if claims.is_empty() {
         // Nodes of earlier versions leave no claim.
@@ -102,7 +100,8 @@ fn is_claimed_by_other(paths: &Paths) -> bool {
             DEFAULT_DIR_LAYOUTS.iter().filter(|(_, backups)| paths.backup_path.ends_with(backups));
         let usual =
             usual.filter_map(|(data, _)| Some(paths.backup_path.ancestors().nth(2)?.join(data)));
-        let usual = usual.filter_map(|data_dir| BackupDirClaim::for_data_dir(&data_dir).ok());
+        let usual =
+            usual.filter_map(|data_dir| BackupDirClaim::for_data_dir(&DataDir::new(data_dir)).ok());
         claims.extend(usual.filter(|claim| !claim.has_lapsed(&owner)));
     }
 
@@ -117,12 +116,12 @@ fn is_claimed_by_other(paths: &Paths) -> bool {
 }
 
 /// Returns the backup directory of a copied data directory: its path with the suffix `-backups`.
-fn backup_dir_of_copy(data_dir: &Path) -> PathBuf {
+fn backup_dir_of_copy(data_dir: &DataDir) -> PathBuf {
     with_suffix(&fs::canonicalize(data_dir).unwrap_or_else(|_| data_dir.into()), "-backups")
 }
 
 /// Refuses a backup directory whose disk is not mounted, or that the service's sandbox withholds.
-pub(crate) fn check_mounted(directory: &Path, data_dir: &Path) -> Result<(), Report> {
+pub(crate) fn check_mounted(directory: &Path, data_dir: &DataDir) -> Result<(), Report> {
     let seen = read_backup_record(data_dir).and_then(|recorded| recorded.mount_point);
     let seen = seen.map(|path| SeenMount { path, record: "backup-disk" });
     check_backup_dir("backupPath", directory, data_dir, seen)
@@ -137,18 +136,18 @@ pub(crate) fn claim_backup_dir(paths: &Paths, owner: &BackupOwner) -> io::Result
     if claimed.is_ok() {
         now.is_copy = false;
     }
-    write_json(&paths.data_dir.join(MEMBER).join(BACKUP_RECORD_FILE), &now).and(claimed)
+    write_json(&paths.data_dir.member().file(MemberFile::Backups), &now).and(claimed)
 }
 
 /// Writes `backups.json` into the member directory at the path `member`, unless the file is up to
 /// date.
-pub(crate) fn write_backup_record(paths: &Paths, member: &Path) -> io::Result<()> {
-    write_json(&member.join(BACKUP_RECORD_FILE), &current_backup_record(paths)?)
+pub(crate) fn write_backup_record(paths: &Paths, member: &MemberDir) -> io::Result<()> {
+    write_json(&member.file(MemberFile::Backups), &current_backup_record(paths)?)
 }
 
 /// Computes the content of `backups.json` from `paths` and the data directory's earlier record.
 fn current_backup_record(paths: &Paths) -> io::Result<BackupDirRecord> {
-    let data_dir = fs::canonicalize(&paths.data_dir)?;
+    let data_dir = DataDir::new(fs::canonicalize(&paths.data_dir)?);
     let backup_path = paths.backup_path.clone();
     let Some(earlier) = read_backup_record(&data_dir) else {
         // A restore writes no record into a directory that had no node.
@@ -161,18 +160,18 @@ fn current_backup_record(paths: &Paths) -> io::Result<BackupDirRecord> {
     Ok(BackupDirRecord { data_dir, backup_path, mount_point: earlier.mount_point, is_copy })
 }
 
-fn read_backup_record(data_dir: &Path) -> Option<BackupDirRecord> {
-    read_json(&data_dir.join(MEMBER).join(BACKUP_RECORD_FILE))
+fn read_backup_record(data_dir: &DataDir) -> Option<BackupDirRecord> {
+    read_json(&data_dir.member().file(MemberFile::Backups))
 }
 
-fn recorded_backup_dir(data_dir: &Path) -> Option<PathBuf> {
+fn recorded_backup_dir(data_dir: &DataDir) -> Option<PathBuf> {
     let recorded = read_backup_record(data_dir)?;
-    (recorded.data_dir == fs::canonicalize(data_dir).ok()?).then_some(recorded.backup_path)
+    (*recorded.data_dir == fs::canonicalize(data_dir).ok()?).then_some(recorded.backup_path)
 }
 
 /// Derives the backup directory from the data directory's path by the default layouts, for a node
 /// that has no `backups.json`.
-fn backup_dir_by_layout(data_dir: &Path) -> Option<PathBuf> {
+fn backup_dir_by_layout(data_dir: &DataDir) -> Option<PathBuf> {
     let (_, backups) = DEFAULT_DIR_LAYOUTS.iter().find(|(data, _)| data_dir.ends_with(data))?;
     Some(data_dir.ancestors().nth(2)?.join(backups)).filter(|backups| backups.is_dir())
 }

@@ -1,11 +1,10 @@
-//! Collects what a restore needs from a snapshot's keys: their number, and kat's own keys.
+//! Collects what a restore needs from a snapshot's keys: kat's own keys.
 //!
 //! The restored store keeps the cluster's current UID, name and configuration. Leased keys under
 //! `/kat/` do not survive a restore: they say which node leads, or what a machine has to do, and
 //! were right only when the snapshot was made.
 
-use std::collections::{BTreeMap, HashSet};
-use std::hash::{BuildHasher as _, RandomState};
+use std::collections::BTreeMap;
 
 use crate::keys::{
     CLUSTER_CONFIG_KEY, CLUSTER_NAME_KEY, CLUSTER_UID_KEY, ClusterKeys, config_with_uid,
@@ -16,13 +15,9 @@ use kat_proto::mvccpb::KeyValue;
 /// The prefix of all keys that kat itself uses.
 const KAT_KEY_PREFIX: &[u8] = b"/kat/";
 
-/// The keys at the last revision of a snapshot, as a restore needs them: a count of all keys, and
-/// the values of kat's own keys.
+/// kat's own keys at the last revision of a snapshot.
 #[derive(Default)]
 pub(crate) struct SnapshotKeys {
-    /// A hash of each existing key, which takes less memory than the key.
-    alive: HashSet<u64>,
-    hasher: RandomState,
     /// The cluster's UID, name and configuration keys, and the leased keys under `/kat/`.
     kat: BTreeMap<Vec<u8>, KeyValue>,
 }
@@ -30,14 +25,6 @@ pub(crate) struct SnapshotKeys {
 impl SnapshotKeys {
     /// Applies one key version of the snapshot. Versions must arrive in revision order.
     pub(crate) fn add_key_version(&mut self, row: KeyVersion<'_>) {
-        let key = self.hasher.hash_one(row.key);
-        // Version 0 marks a deletion.
-        if row.version == 0 {
-            self.alive.remove(&key);
-        } else {
-            self.alive.insert(key);
-        }
-
         if !row.key.starts_with(KAT_KEY_PREFIX) {
             return;
         }
@@ -57,10 +44,6 @@ impl SnapshotKeys {
             lease: row.lease,
         };
         self.kat.insert(row.key.to_vec(), kv);
-    }
-
-    pub(crate) fn count(&self) -> u64 {
-        self.alive.len() as u64
     }
 
     /// Returns the snapshot's value of the cluster's UID, name or configuration key.
@@ -128,7 +111,6 @@ mod tests {
         ] {
             keys.add_key_version(row);
         }
-        assert_eq!(keys.count(), 5);
         assert_eq!(keys.value_text(CLUSTER_UID_KEY).as_deref(), Some("old"));
         let stored = StoredConfig { name: "home".into(), cluster_json: "{}".into() };
         let changes = keys.changes_for_restore(&ClusterKeys { uid: "new".into(), stored });

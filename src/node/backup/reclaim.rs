@@ -7,51 +7,61 @@ use std::io;
 use std::path::Path;
 
 use jiff::Timestamp;
+use parking_lot::Mutex;
 
-use super::check::{HashPolicy, check_snapshot_file};
 use super::directory;
-use super::names::{BackupFile, BackupOwner};
-use super::progress::Progress;
 use super::retention::Retention;
 use crate::data_dir::paths::Paths;
 use crate::data_dir::state_file::{DataDirContents, inspect_data_dir};
 use crate::space::are_on_one_disk;
 use kat_core::engine::pinned;
-use kat_server::config::Spec;
+use kat_server::config::Config;
+use kat_server::data_dir::OldBackups;
+use kat_server::snapshot::{BackupFile, HashPolicy, Progress, check_snapshot_file};
 
-/// Deletes old backups on the store's disk, if that frees the number of bytes that `missing`
-/// returns. Returns whether enough space is free afterwards. `is_space_held` remembers between
-/// calls that deleting freed too little. This blocks: it reads a backup, on a disk that may hang.
-pub(crate) fn reclaim_backup_space(
-    paths: &Paths,
-    spec: &Spec,
-    missing: impl Fn() -> io::Result<u64>,
-    is_space_held: &mut bool,
-) -> io::Result<bool> {
-    let is_intact = |backup: &BackupFile| {
-        let path = &backup.path;
-        let progress = Progress::default();
-        File::open(path).is_ok_and(|file| {
-            // Only the verdict matters, so the visitor ignores the keys.
-            check_snapshot_file(path, &file, HashPolicy::Required, &progress, &mut |_| {}).is_ok()
-        })
-    };
-
-    let backups = backups_on_store_disk(paths)?;
-    delete_backups_for_space(
-        &backups,
-        Retention::from_spec(spec),
-        missing,
-        is_intact,
-        is_space_held,
-    )
+/// A node's backups, as an entry in the list of what may be deleted for the store.
+pub(crate) struct NodeBackups {
+    paths: Paths,
+    retention: Retention,
+    /// Whether deleting has freed too little. It is locked while backups are deleted.
+    is_space_held: Mutex<bool>,
 }
 
-/// Returns how many bytes [`reclaim_backup_space`] can free: the size of all backups on the store's
-/// disk except the newest.
-pub(crate) fn reclaimable_backup_bytes(paths: &Paths) -> u64 {
-    let backups = backups_on_store_disk(paths).unwrap_or_default();
-    backups.iter().skip(1).map(backup_file_bytes).sum()
+impl NodeBackups {
+    pub(crate) fn new(config: &Config, paths: &Paths) -> NodeBackups {
+        let retention = Retention::from_spec(&config.spec);
+        NodeBackups { paths: paths.clone(), retention, is_space_held: Mutex::default() }
+    }
+}
+
+impl OldBackups for NodeBackups {
+    fn bytes(&self) -> (u64, u64) {
+        let backups = backups_on_store_disk(&self.paths).unwrap_or_default();
+        let old = backups.iter().skip(1).map(backup_file_bytes).sum();
+        (old + backups.first().map_or(0, backup_file_bytes), old)
+    }
+
+    fn delete(&self, missing: &dyn Fn() -> u64) {
+        // An earlier call may still wait for the disk.
+        let Some(mut is_held) = self.is_space_held.try_lock() else { return };
+        let is_intact = |backup: &BackupFile| {
+            let path = &backup.path;
+            let progress = Progress::default();
+            File::open(path).is_ok_and(|file| {
+                // Only the verdict matters, so the visitor ignores the keys.
+                check_snapshot_file(path, &file, HashPolicy::Required, &progress, &mut |_| {})
+                    .is_ok()
+            })
+        };
+
+        let deleted = backups_on_store_disk(&self.paths).and_then(|backups| {
+            let missing = || Ok(missing());
+            delete_backups_for_space(&backups, self.retention, missing, is_intact, &mut is_held)
+        });
+        if let Err(why) = deleted {
+            tracing::debug!(%why, "cannot delete old backups");
+        }
+    }
 }
 
 /// Returns this node's backups, the newest first, if they are on the same disk as the store.
@@ -59,7 +69,7 @@ fn backups_on_store_disk(paths: &Paths) -> io::Result<Vec<BackupFile>> {
     let directory = directory::own_backup_dir(paths);
     match inspect_data_dir(&paths.data_dir) {
         Ok(DataDirContents::Node(record)) if are_on_one_disk(&paths.data_dir, &directory) => {
-            BackupOwner::from_record(&record).list_backups(&directory, Timestamp::now())
+            record.backup_owner().list_backups(&directory, Timestamp::now())
         }
         _ => Ok(Vec::new()),
     }
@@ -150,6 +160,7 @@ pub(crate) fn delete_backup(path: &Path) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use kat_server::snapshot::BackupOwner;
 
     const RETENTION: Retention = Retention { keep: 48, daily: 7, weekly: 4 };
 

@@ -9,42 +9,29 @@ use std::thread;
 
 use jiff::Timestamp;
 
-use super::names::{BackupOwner, list_all_backups};
 use super::routes::REVISION_ROUTE;
-use crate::admin::AdminClient;
 use crate::data_dir::state_file::NodeRecord;
 use crate::options::replica_options;
+use kat_ops::admin::AdminClient;
 use kat_server::config::Config;
-use kat_server::errors::Report;
-use kat_server::member::{Lock, RevisionChoice, StoppedMember};
+use kat_server::data_dir::DataDir;
+use kat_server::member::lineage::LogPosition;
+use kat_server::member::{Lock, RESTORE_REVISION_MAX};
+use kat_server::restore::OldStore;
+use kat_server::snapshot::list_all_backups;
 
-/// The maximum revision that a restore starts from, and the maximum amount that it adds. The store
-/// needs room for new revisions above their sum.
-pub(crate) const RESTORE_REVISION_MAX: i64 = i64::MAX / 8;
-
-/// Checks the range of `--above-revision` and `--bump-revision`.
-pub fn check_revision_flags(above: Option<i64>, by: Option<i64>) -> Result<RevisionChoice, Report> {
-    let is_out_of_range = |number: i64| !(1..=RESTORE_REVISION_MAX).contains(&number);
-    if above.is_some_and(is_out_of_range) || by.is_some_and(is_out_of_range) {
-        let fix = format!("give a number from 1 to {RESTORE_REVISION_MAX}");
-        return Err(Report::usage("the revision is out of range", fix));
+/// Reads the store that a restore replaces. Of a node that still runs, only the revision is known.
+pub(crate) fn read_old_store(config: &Config, data_dir: &DataDir) -> Option<OldStore> {
+    if Lock::check_free(data_dir).is_ok() {
+        return OldStore::read(data_dir, &replica_options(config, data_dir));
     }
-    Ok(RevisionChoice { above, increase: by })
-}
-
-/// Returns the revision of the store in a data directory; `None` if the store cannot be read. A
-/// damaged store is a reason to restore, and must not prevent the restore.
-pub(crate) fn read_store_revision(config: &Config, data_dir: &Path) -> Option<i64> {
-    if Lock::check_free(data_dir).is_err() {
-        return query_node_revision(data_dir);
-    }
-    let member = StoppedMember::open(data_dir, &replica_options(config, data_dir)).ok()?;
-    Some(member.reader.revision())
+    let position = LogPosition { revision: query_node_revision(data_dir)?, ..<_>::default() };
+    Some(OldStore { position, members: Vec::new(), removed: Vec::new(), cluster: None })
 }
 
 /// Gets the revision from the running node, for a dry run. It uses another thread, because the
 /// caller may be inside a Tokio runtime.
-fn query_node_revision(data_dir: &Path) -> Option<i64> {
+fn query_node_revision(data_dir: &DataDir) -> Option<i64> {
     let ask = || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().ok()?;
         runtime.block_on(AdminClient::for_data_dir(data_dir).get(REVISION_ROUTE)).ok()
@@ -54,7 +41,7 @@ fn query_node_revision(data_dir: &Path) -> Option<i64> {
 
 /// Returns the highest revision in the names of the cluster's backups, which outlive the store.
 pub(crate) fn highest_backup_revision(directory: &Path, record: &NodeRecord) -> Option<i64> {
-    let uid = BackupOwner::from_record(record).uid;
+    let uid = record.backup_owner().uid;
     let backups = list_all_backups(directory, Timestamp::now()).ok()?.into_iter();
     let revisions = backups.filter(|backup| backup.owner.uid == uid).map(|backup| backup.revision);
     revisions.filter(|revision| *revision <= RESTORE_REVISION_MAX).max()

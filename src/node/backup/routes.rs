@@ -14,17 +14,13 @@ use bytes::Bytes;
 use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::write::{ObservedWriter, spawn_low_priority};
-use crate::admin::ErrorResponse;
 use crate::context::node::NodeContext;
+use kat_ops::admin::ErrorResponse;
+use kat_ops::saving::{ObservedWriter, SNAPSHOT_ROUTE, SNAPSHOT_SIZE_HEADER, spawn_low_priority};
 use kat_server::errors::Kind;
 
-/// The admin socket route that streams a snapshot.
-pub(crate) const SNAPSHOT_ROUTE: &str = "/snapshot";
 /// The admin socket route that returns the store's revision.
 pub(crate) const REVISION_ROUTE: &str = "/snapshot/revision";
-/// The response header with the snapshot's size in bytes, without the hash.
-pub(crate) const SNAPSHOT_SIZE_HEADER: &str = "kat-snapshot-bytes";
 
 /// The size of one chunk of a streamed snapshot, in bytes.
 const SNAPSHOT_CHUNK_BYTES: usize = 256 << 10;

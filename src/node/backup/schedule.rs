@@ -19,13 +19,8 @@ use std::time::{Duration, Instant};
 
 use jiff::Timestamp;
 
-use super::check::{HashPolicy, check_snapshot_file, evict_from_page_cache};
-use super::names::{BackupFile, BackupOwner};
-use super::partial::{PartialFile, cannot_write, remove_abandoned};
-use super::progress::Progress;
 use super::reclaim::{delete_backup, delete_backups_for_space};
 use super::retention::Retention;
-use super::write::{spawn_low_priority, write_backup};
 use super::{claims, directory};
 use crate::context::memory::CLAIM_BACKUP_PATH_HINT;
 use crate::context::node::NodeContext;
@@ -35,10 +30,15 @@ use kat_core::engine::pinned::{DirectoryBookmark, Pin};
 use kat_core::engine::synced;
 use kat_core::replica::{Doubt, Replica};
 use kat_core::store::SnapshotPostponed;
+use kat_ops::saving::{spawn_low_priority, write_backup};
 use kat_proto::units::size;
 use kat_server::errors::{Kind, Report};
-use kat_server::member::MEMBER;
+use kat_server::member::status::facts::Backup;
 use kat_server::process::Deadline;
+use kat_server::snapshot::{
+    BackupFile, BackupOwner, HashPolicy, PartialFile, Progress, cannot_write, check_snapshot_file,
+    evict_from_page_cache, remove_abandoned,
+};
 
 /// The delay before a failed backup is retried. No configured backup interval is shorter.
 const BACKUP_RETRY_DELAY: Duration = Duration::from_secs(60);
@@ -72,9 +72,7 @@ struct SchedulerState {
 
 /// Backs up this node's store at the configured interval. Never returns.
 pub(crate) async fn run_scheduled_backups(local: NodeContext) {
-    if let Err(why) =
-        directory::write_backup_record(&local.paths, &local.paths.data_dir.join(MEMBER))
-    {
+    if let Err(why) = directory::write_backup_record(&local.paths, &local.paths.data_dir.member()) {
         tracing::debug!(%why, "cannot record the directory of backups");
     }
 
@@ -193,7 +191,7 @@ async fn refresh_newest_backup(local: &NodeContext, bookmark: DirectoryBookmark)
     let paths = Paths::clone(&local.paths);
     let memory = local.memory.clone();
     let find = move || {
-        let owner = BackupOwner::from_record(&record);
+        let owner = record.backup_owner();
         let directory = directory::own_backup_dir(&paths);
         let elsewhere = if directory == paths.backup_path { None } else { Some(directory.clone()) };
         memory.update(|findings| findings.backups_elsewhere = elsewhere);
@@ -207,7 +205,7 @@ async fn refresh_newest_backup(local: &NodeContext, bookmark: DirectoryBookmark)
             return io::Result::Ok(None);
         };
         let bytes = fs::metadata(path)?.len();
-        Ok(Some(crate::context::facts::Backup { made: time, bytes, revision: Some(revision) }))
+        Ok(Some(Backup { made: time, bytes, revision: Some(revision) }))
     };
     let Ok(Ok(newest)) = spawn_low_priority("kat-backups", find).await else { return };
 
@@ -332,7 +330,7 @@ impl BackupAttempt {
     fn new(local: &NodeContext, progress: Progress) -> Result<BackupAttempt, Report> {
         Ok(BackupAttempt {
             replica: local.replica.clone(),
-            owner: BackupOwner::from_record(&local.read_record()?),
+            owner: local.read_record()?.backup_owner(),
             paths: Paths::clone(&local.paths),
             directory: local.paths.backup_path.clone(),
             retention: Retention::from_spec(&local.config.spec),

@@ -1,5 +1,6 @@
 //! `kat-agent cert issue` and `cert list`: they work on the files of the node, which need not run.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf, absolute};
@@ -8,7 +9,6 @@ use std::time::Duration;
 use jiff::Timestamp;
 use serde::Serialize;
 
-use crate::backup::ownership::FileOwner;
 use crate::data_dir::place;
 use crate::data_dir::refusals::removed_node_error;
 use crate::data_dir::state_file::{DataDirContents, NodeState};
@@ -17,7 +17,10 @@ use kat_core::engine::{planted, synced};
 use kat_proto::endpoint::Endpoint;
 use kat_proto::paths::with_suffix;
 use kat_server::config::Inputs;
+use kat_server::data_dir::FileOwner;
 use kat_server::errors::{Failure, Kind, Report, disk};
+use kat_server::member::repair::read_peers;
+use kat_upkeep::repair::KnownPeers;
 use kat_wire::api::MONITORING_DNS_NAME;
 
 /// The file name of the CA's certificate, without the extension.
@@ -186,8 +189,8 @@ pub struct CertificateRow {
     pub name: String,
     /// The kind of certificate: `ca`, `node` or `client`.
     pub kind: &'static str,
-    /// `valid`, `expired`, `revoked`, `untrusted` (its CA was replaced), or `removed` (a node
-    /// whose certificate could not be revoked).
+    /// `valid`, `expired`, `revoked`, `untrusted` (its CA was replaced), `removed` (a node whose
+    /// certificate could not be revoked), or `member` (the node that has a removed one's name now).
     pub state: &'static str,
     pub expires: Option<Timestamp>,
     pub serial: Option<String>,
@@ -196,9 +199,9 @@ pub struct CertificateRow {
 /// Returns the rows of `cert list`, and the names of the removed nodes that can still get in with
 /// the newest CA's private key.
 pub fn list_certificates(inputs: Inputs) -> Result<(Vec<CertificateRow>, Vec<String>), Failure> {
-    let dir = place::of(inputs)?.paths.pki_dir;
-    let pki = Pki::open(&dir)?;
-    let ledger = read_ledger(&dir)?;
+    let paths = place::of(inputs)?.paths;
+    let pki = Pki::open(&paths.pki_dir)?;
+    let ledger = read_ledger(&paths.pki_dir)?;
     let trusted = pki.trusted_cas()?;
 
     let mut rows = Vec::new();
@@ -210,6 +213,13 @@ pub fn list_certificates(inputs: Inputs) -> Result<(Vec<CertificateRow>, Vec<Str
     for node in ledger.removed.values() {
         let state = if node.is_ambiguous { "removed" } else { "revoked" };
         rows.push(certificate_row(&node.name, "node", None, Some(state)));
+    }
+    // A node that has taken the name of a removed one must not seem revoked.
+    let removed = BTreeSet::from_iter(ledger.removed.values().map(|node| &node.name));
+    for name in read_peers(&paths.data_dir).iter().flat_map(KnownPeers::names) {
+        if removed.contains(name) && *name != own.common_name {
+            rows.push(certificate_row(name, "node", None, Some("member")));
+        }
     }
     let is_trusted = |key: &str| trusted.iter().any(|ca| ca.key == key);
     rows.extend(client_certificate_rows(&ledger, is_trusted));

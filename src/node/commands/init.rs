@@ -35,9 +35,10 @@ use crate::ports::Ports;
 use crate::runtime::lifecycle::{Node, OnReady, init_logging};
 use kat_proto::endpoint::{Endpoint, Socket};
 use kat_server::config::{Address, Config, Inputs, LostAddresses, Purpose, load};
+use kat_server::data_dir::{make_private, member_exists};
 use kat_server::errors::{Failure, Kind, Report};
 use kat_server::member::archive::old_archive;
-use kat_server::member::{Lock, Origin, create, make_private, member_exists};
+use kat_server::member::{Lock, Origin, create};
 use kat_server::process::{SecondSignal, StopSignal};
 
 /// The action that `init` takes, depending on the contents of the data directory.

@@ -11,7 +11,6 @@
 //! 5. After a failure, `PendingJoin::undo` leaves the cluster, and `roll_back_join_files` removes
 //!    the files.
 
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -27,7 +26,7 @@ use crate::data_dir::refusals::{
 };
 use crate::data_dir::remember::{self, with_node_record};
 use crate::data_dir::state_file::{
-    BASELINE_FILE, DataDirContents, InitStep, NodeRecord, NodeState, PreviousNode, inspect_data_dir,
+    DataDirContents, InitStep, NodeRecord, NodeState, PreviousNode, inspect_data_dir,
 };
 use crate::join::catch_up::{
     JoinOutcome, JoinProgress, OnJoinProgress, PendingJoin, join_interrupted_error,
@@ -42,16 +41,14 @@ use crate::pki::{AccessFile, Countersigner, JoiningNodeKey, certificate_hash, re
 use crate::ports::Ports;
 use crate::runtime::lifecycle::{Node, OnReady, init_logging};
 use crate::systemctl;
-use kat_core::engine::{pinned, synced};
+use kat_core::engine::pinned;
 use kat_proto::endpoint::Endpoint;
 use kat_proto::ids::{ClusterId, MemberId};
 use kat_proto::paths::unless_missing;
 use kat_server::config::{Address, Config, Inputs, Purpose, StoredConfig, load};
+use kat_server::data_dir::{DataDir, DataFile, Kept, make_private, member_exists};
 use kat_server::errors::{Failure, Kind, Report, disk};
-use kat_server::member::{
-    LOCK, Lock, MEMBER, NEW_MEMBER, NODE_RECORD, Origin, RECORD_COPY, RESERVE, SOCKET, create,
-    make_private, member_exists,
-};
+use kat_server::member::{Lock, Origin, create};
 use kat_server::process::{SecondSignal, StopSignal, service_setup_hint, start_command};
 
 /// The default join port, for a URL without a port.
@@ -330,10 +327,11 @@ impl JoinAttempt {
             return Ok(Some(PreviousNode { record, store: None }));
         }
 
-        let store = format!("{MEMBER}-{}", Timestamp::now().as_second());
-        let old = data_dir.join(&store);
-        pinned::rename(data_dir.join(MEMBER), &old).map_err(|why| disk("rename", &old, &why))?;
+        let time = Timestamp::now().as_second().to_string();
+        let old = data_dir.set_aside(Kept::Former, &time, &[data_dir.file(DataFile::Member)]);
+        let old = old.map_err(|why| disk("move aside", &data_dir.member(), &why))?;
         news(JoinProgress::Note(format!("The old store of this node is in {}", old.display())));
+        let store = data_dir.name_below(&old.member());
         Ok(Some(PreviousNode { record, store: Some(store) }))
     }
 }
@@ -433,8 +431,15 @@ fn roll_back_join_files(paths: &Paths, earlier: Option<PreviousNode>) -> Result<
 
     // `agent_dir` stays: without it, the service would create a cluster at the next boot.
     let Some(PreviousNode { record, store }) = earlier else {
-        for name in [BASELINE_FILE, RESERVE, SOCKET, RECORD_COPY, NODE_RECORD, LOCK] {
-            let path = data_dir.join(name);
+        for name in [
+            DataFile::Baseline,
+            DataFile::Reserve,
+            DataFile::Socket,
+            DataFile::RecordCopy,
+            DataFile::NodeRecord,
+            DataFile::Lock,
+        ] {
+            let path = data_dir.file(name);
             unless_missing(pinned::remove_file(&path))
                 .map_err(|why| disk("remove", &path, &why))?;
         }
@@ -444,13 +449,12 @@ fn roll_back_join_files(paths: &Paths, earlier: Option<PreviousNode>) -> Result<
     // The record comes first: with the join's record, the next `join` would remove the old store.
     record.write(data_dir)?;
     let Some(store) = store else { return Ok(()) };
-    let old = data_dir.join(store);
-    synced::rename(&old, &data_dir.join(MEMBER)).map_err(|why| disk("rename", &old, &why))
+    data_dir.put_back(&store).map_err(|why| disk("put back", &data_dir.member(), &why))
 }
 
-fn remove_member_dirs(data_dir: &Path) -> Result<(), Report> {
-    for name in [MEMBER, NEW_MEMBER] {
-        let path = data_dir.join(name);
+fn remove_member_dirs(data_dir: &DataDir) -> Result<(), Report> {
+    for name in [DataFile::Member, DataFile::NewMember] {
+        let path = data_dir.file(name);
         unless_missing(pinned::remove_dir_all(&path)).map_err(|why| disk("remove", &path, &why))?;
     }
     Ok(())
@@ -463,7 +467,7 @@ fn joined_not_running_error() -> Report {
 }
 
 /// Reads a data directory's `kat-state.json`, if any. Refuses a directory that `join` may not use.
-fn read_previous_record(data_dir: &Path) -> Result<Option<NodeRecord>, Report> {
+fn read_previous_record(data_dir: &DataDir) -> Result<Option<NodeRecord>, Report> {
     Lock::check_free(data_dir).map_err(|held| with_running_node_hint(held, data_dir))?;
     match inspect_data_dir(data_dir)? {
         DataDirContents::Empty => Ok(None),
@@ -481,7 +485,7 @@ fn read_previous_record(data_dir: &Path) -> Result<Option<NodeRecord>, Report> {
 
 /// Names the cluster of the node that holds a data directory, which may have been bootstrapped by
 /// mistake.
-fn with_running_node_hint(held: Report, data_dir: &Path) -> Report {
+fn with_running_node_hint(held: Report, data_dir: &DataDir) -> Report {
     let Ok(DataDirContents::Node(record)) = inspect_data_dir(data_dir) else { return held };
     let NodeRecord { node_name, cluster_name, uid, .. } = *record;
     let leave = leave_command(data_dir);
@@ -496,7 +500,7 @@ fn with_running_node_hint(held: Report, data_dir: &Path) -> Report {
 fn with_own_vote_hint(
     report: Report,
     previous: Option<&NodeRecord>,
-    data_dir: &Path,
+    data_dir: &DataDir,
     inputs: &Inputs,
 ) -> Report {
     let state = previous.map(|record| record.state);
@@ -519,7 +523,7 @@ fn with_own_vote_hint(
 fn check_previous_record(
     record: &NodeRecord,
     offer: &JoinCheckResponse,
-    data_dir: &Path,
+    data_dir: &DataDir,
 ) -> Result<(), Report> {
     let NodeRecord { state, uid, cluster_name, node_name, member_id, .. } = record;
     if [NodeState::Removed, NodeState::JoinInProgress].contains(state) {

@@ -4,7 +4,6 @@
 //! The service then promotes the node. A service that cannot start leaves a stopped learner, which
 //! no quorum counts.
 
-use std::path::Path;
 use std::time::{Duration, Instant};
 
 use jiff::Timestamp;
@@ -12,21 +11,22 @@ use tokio::time::sleep;
 
 use super::join::JoinRequest;
 use super::join_unattended::{has_joined_with, join_and_stop};
-use crate::admin::AdminClient;
-use crate::context::facts::Role;
 use crate::data_dir::paths::choose;
 use crate::data_dir::place;
 use crate::data_dir::state_file::{DataDirContents, inspect_data_dir};
 use crate::join::catch_up::{
     JoinProgress, OnJoinProgress, join_interrupted_error, report_new_voter,
 };
-use crate::status::Verdict;
 use crate::systemctl;
 use kat_core::tasks::spawn_blocking;
+use kat_ops::admin::AdminClient;
+use kat_ops::status::Verdict;
 use kat_server::config::{Inputs, Purpose, load};
+use kat_server::data_dir::DataDir;
 use kat_server::errors::{Failure, Kind, Report};
 use kat_server::log;
 use kat_server::member::Lock;
+use kat_server::member::status::facts::Role;
 use kat_server::process::{SecondSignal, StopSignal};
 
 /// How long the command waits for the vote of the running service.
@@ -78,7 +78,7 @@ pub async fn start_joined_service(inputs: Inputs, news: OnJoinProgress) -> Resul
 }
 
 /// Enables and starts the service, and waits until its node has no promotion pending.
-async fn start_and_wait(data_dir: &Path, news: &OnJoinProgress) -> Result<(), Report> {
+async fn start_and_wait(data_dir: &DataDir, news: &OnJoinProgress) -> Result<(), Report> {
     let begin = Instant::now();
     let since = Timestamp::now();
     // A running node holds the lock of its data directory.

@@ -15,7 +15,6 @@ use tokio::time::sleep;
 
 use super::join::{JoinAttempt, JoinRequest};
 use super::token_file;
-use crate::data_dir::lineage::read_replacing_node;
 use crate::data_dir::machine::JOIN_RECEIPT_FILE;
 use crate::data_dir::paths::Paths;
 use crate::data_dir::place::{self, DataDirectory};
@@ -32,6 +31,7 @@ use kat_server::config::{Config, Inputs};
 use kat_server::errors::{Failure, Kind, Report};
 use kat_server::log;
 use kat_server::member::Lock;
+use kat_server::member::lineage::read_replacing_member;
 use kat_server::process::{SecondSignal, StopSignal, notify, service_setup_hint};
 
 /// How long the service waits for its token file and for the cluster. Then it exits, so that
@@ -111,7 +111,7 @@ fn join_receipt(inputs: &Inputs, token: &JoinToken) -> Option<(PathBuf, String)>
     let text = format!("token {} member {}\n", token.id, record.member_id);
     let is_member = record.state == NodeState::Joined
         && record.refused.is_none()
-        && read_replacing_node(&paths.data_dir).ok()?.is_none();
+        && read_replacing_member(&paths.data_dir).ok()?.is_none();
     if !is_member {
         return None;
     }

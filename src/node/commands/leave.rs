@@ -12,26 +12,24 @@ use std::time::{Duration, Instant};
 use serde::Serialize;
 use tokio::time::sleep;
 
-use crate::admin::AdminClient;
 use crate::data_dir::copy::pki_belongs_to_successor;
-use crate::data_dir::lineage::read_replacing_node;
 use crate::data_dir::machine::{earlier_node, forget_node};
 use crate::data_dir::paths::{Paths, choose};
 use crate::data_dir::place::{self, DataDirectory};
 use crate::data_dir::refusals::leave_command;
-use crate::data_dir::state_file::{
-    DataDirContents, LEFT_DIR_PREFIX, NodeRecord, NodeState, inspect_data_dir,
-};
+use crate::data_dir::state_file::{DataDirContents, NodeRecord, NodeState, inspect_data_dir};
 use crate::join::Removal;
 use crate::join::admin_routes::RemoveMemberRequest;
 use crate::pki::retire_pki_files;
 use crate::retirement::delete_confirmed_ca_keys;
 use crate::systemctl;
-use kat_core::engine::synced::{self, sync_directory};
-use kat_proto::paths::{unless_missing, with_suffix};
+use kat_ops::admin::AdminClient;
+use kat_proto::paths::unless_missing;
 use kat_server::config::{Inputs, Purpose, load};
+use kat_server::data_dir::{DataDir, DataFile, Kept, is_mount_point};
 use kat_server::errors::{Failure, Kind, Report, disk};
-use kat_server::member::{LOCK, LOST_AND_FOUND, Lock, NODE_RECORD, RESERVE, is_mount_point};
+use kat_server::member::Lock;
+use kat_server::member::lineage::read_replacing_member;
 use kat_server::process::{SERVICE_UNIT, is_unit_enabled, start_command};
 use kat_wire::api::Exclusion;
 
@@ -60,6 +58,8 @@ pub struct Departure {
     pub disables_service: bool,
     /// The directory that keeps the node's files; `None` if they are lost.
     pub kept_in: Option<PathBuf>,
+    /// The end of that directory's name.
+    tag: String,
     #[serde(skip)]
     paths: Paths,
 }
@@ -83,6 +83,7 @@ pub async fn plan_departure(inputs: Inputs, force: bool) -> Result<Departure, Fa
         is_copy: false,
         disables_service: systemctl::controls(data_dir),
         kept_in: None,
+        tag: String::new(),
         paths: paths.clone(),
     };
 
@@ -90,7 +91,8 @@ pub async fn plan_departure(inputs: Inputs, force: bool) -> Result<Departure, Fa
     if !is_lost {
         let record = contents.require_node(&config, &paths)?;
         plan.cluster.clone_from(&record.cluster_name);
-        plan.kept_in = Some(choose_left_dir(data_dir, record)?);
+        plan.tag = choose_left_tag(data_dir, record)?;
+        plan.kept_in = Some(data_dir.kept_dir(Kept::Left, &plan.tag).to_path_buf());
         plan.check_membership(record).await?;
     }
     if plan.may_stay_listed && !force {
@@ -136,7 +138,8 @@ impl Departure {
         let data_dir = &self.paths.data_dir;
         // The node is out if it was removed, or if a recovery or a restore has replaced its
         // cluster.
-        let is_out = record.state == NodeState::Removed || read_replacing_node(data_dir)?.is_some();
+        let is_out =
+            record.state == NodeState::Removed || read_replacing_member(data_dir)?.is_some();
         self.is_copy = record.refused == Some(Exclusion::Copied);
         self.ends_cluster = !is_out && !self.is_copy && record.members == 1;
         if record.state == NodeState::Removed {
@@ -208,7 +211,7 @@ impl Departure {
                 retire_pki_files(pki_dir)?;
             }
         }
-        move_node_files(data_dir, kept_in).map_err(|why| disk("move the data to", kept_in, &why))
+        move_node_files(data_dir, &self.tag).map_err(|why| disk("move the data to", kept_in, &why))
     }
 
     fn cannot_ask_error(&self) -> Report {
@@ -237,9 +240,9 @@ fn find_data_dir(inputs: &Inputs) -> Result<DataDirectory, Failure> {
     }
 }
 
-/// Chooses the directory for a node's files, and checks that they can move there. A resumed
-/// command chooses the same one.
-fn choose_left_dir(data_dir: &Path, record: &NodeRecord) -> Result<PathBuf, Report> {
+/// Chooses the tag of the directory for a node's files, and checks that they can move there. A
+/// resumed command chooses the same one.
+fn choose_left_tag(data_dir: &DataDir, record: &NodeRecord) -> Result<String, Report> {
     let files = list_node_files(data_dir).map_err(|why| disk("read", data_dir, &why))?;
     if let Some(mount) = files.iter().find(|file| !file.is_symlink() && is_mount_point(file)) {
         let what = format!("{} is a mount point, and cannot be set aside", mount.display());
@@ -247,35 +250,32 @@ fn choose_left_dir(data_dir: &Path, record: &NodeRecord) -> Result<PathBuf, Repo
         return Err(Kind::FOREIGN_FILES.report(what, fix));
     }
 
-    let mut directory = data_dir.join(format!("{LEFT_DIR_PREFIX}{}", record.member_id));
-    while directory.join(NODE_RECORD).exists() {
-        directory = with_suffix(&directory, "+");
+    let mut tag = record.member_id.clone();
+    while data_dir.kept_dir(Kept::Left, &tag).is_of_node() {
+        tag.push('+');
     }
-    Ok(directory)
+    Ok(tag)
 }
 
 /// Lists the entries of a data directory that are set aside, with the node record last.
-fn list_node_files(data_dir: &Path) -> io::Result<Vec<PathBuf>> {
+fn list_node_files(data_dir: &DataDir) -> io::Result<Vec<PathBuf>> {
     let mut files = Vec::new();
     for entry in fs::read_dir(data_dir)? {
-        let name = entry?.file_name();
+        let entry = entry?;
+        let name = entry.file_name();
         let text = name.to_string_lossy();
-        if ![LOCK, LOST_AND_FOUND].contains(&&*text) && !text.starts_with(LEFT_DIR_PREFIX) {
-            files.push(data_dir.join(name));
+        if ![DataFile::Lock.name(), DataFile::LostAndFound.name()].contains(&&*text)
+            && !Kept::Left.has_name(&text)
+        {
+            files.push(entry.path());
         }
     }
-    files.sort_by_key(|file| file.ends_with(NODE_RECORD));
+    files.sort_by_key(|file| file.ends_with(DataFile::NodeRecord.name()));
     Ok(files)
 }
 
-fn move_node_files(data_dir: &Path, kept_in: &Path) -> io::Result<()> {
+fn move_node_files(data_dir: &DataDir, tag: &str) -> io::Result<()> {
     // The reserve holds no data, and the disk may be full.
-    unless_missing(fs::remove_file(data_dir.join(RESERVE)))?;
-    synced::create_dir_all_with(kept_in, |it| fs::create_dir_all(it))?;
-    for file in list_node_files(data_dir)? {
-        let name = file.file_name().expect("an entry of a directory has a name");
-        unless_missing(fs::rename(&file, kept_in.join(name)))?;
-        sync_directory(kept_in)?;
-    }
-    Ok(())
+    unless_missing(fs::remove_file(data_dir.file(DataFile::Reserve)))?;
+    data_dir.set_aside(Kept::Left, tag, &list_node_files(data_dir)?).map(drop)
 }

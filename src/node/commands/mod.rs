@@ -20,8 +20,6 @@ pub(super) mod run;
 pub(super) mod snapshot_list;
 pub(super) mod snapshot_restore;
 pub(super) mod snapshot_save;
-pub(super) mod snapshot_series;
-pub(super) mod snapshot_upload;
 pub(super) mod start_check;
 pub(super) mod status;
 #[cfg(test)]

@@ -5,7 +5,6 @@
 //! only be corrected while the store runs. So a new value is tried at the next start, and
 //! if the node cannot start with it, it starts with the previous one.
 
-use crate::backup;
 use crate::data_dir::paths::Paths;
 use crate::data_dir::place;
 use crate::data_dir::remember::with_node_record;
@@ -15,9 +14,10 @@ use crate::ports::Ports;
 use crate::runtime::lifecycle::{Node, OnReady, init_logging};
 use crate::space;
 use kat_server::config::{CLIENT_TLS, Config, Inputs, Purpose, Spec, load};
+use kat_server::data_dir::make_private;
 use kat_server::errors::Failure;
 use kat_server::log;
-use kat_server::member::{Lock, make_private, refuse_unfinished_recovery};
+use kat_server::member::{Lock, refuse_unfinished_recovery};
 use kat_server::process::{SecondSignal, StopSignal};
 
 /// A configuration with which the node can start, and the ports that were bound for it.
@@ -127,7 +127,7 @@ pub(crate) async fn start_existing_node(
     }
 
     // This needs the lock: a running restore would lose its directory.
-    backup::remove_unfinished_restore(&paths.data_dir);
+    paths.data_dir.remove_unfinished_restore();
     if purpose == Purpose::Init {
         let member = record.member_id.as_str();
         let text = "Data directory already initialized; continuing as member";

@@ -11,18 +11,17 @@
 use super::init::{init, run_requested_init};
 use super::join_unattended::ConfiguredJoin;
 use super::restart::start_existing_node;
-use crate::data_dir::copy;
-use crate::data_dir::lineage::read_replacing_node;
 use crate::data_dir::machine::{check_client_port_unclaimed, find_other_cluster};
 use crate::data_dir::paths::{Paths, choose};
-use crate::data_dir::place;
 use crate::data_dir::refusals::check_startable;
 use crate::data_dir::state_file::{DataDirContents, NodeState, inspect_data_dir};
+use crate::data_dir::{copy, place};
 use crate::retirement::retire_keys_if_removed;
 use crate::runtime::lifecycle::OnReady;
 use kat_server::config::{Config, Inputs, Purpose, load};
+use kat_server::data_dir::member_exists;
 use kat_server::errors::Failure;
-use kat_server::member::member_exists;
+use kat_server::member::lineage::read_replacing_member;
 
 /// Starts an existing node, or joins the cluster that the configuration names, and runs the node
 /// until it is asked to stop.
@@ -105,7 +104,7 @@ async fn run_or_join(inputs: Inputs, look: &Config, on_ready: OnReady) -> Result
 
     let is_member = matches!(record.state, NodeState::Initialised | NodeState::Joined);
     let is_outside = matches!(record.state, NodeState::JoinInProgress | NodeState::Removed);
-    if is_member && read_replacing_node(&paths.data_dir)?.is_none() {
+    if is_member && read_replacing_member(&paths.data_dir)?.is_none() {
         ConfiguredJoin::warn_if_other_cluster(look, &paths, &record);
     } else if is_member || is_outside && member_exists(&paths.data_dir)? {
         // The cluster may need the vote of a node whose join was interrupted, so it does not wait.

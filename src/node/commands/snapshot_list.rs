@@ -6,13 +6,13 @@ use std::path::{Path, PathBuf};
 
 use jiff::Timestamp;
 
-use crate::backup::check::{HashPolicy, check_snapshot_file};
 use crate::backup::directory::locate_or_default_dirs;
-use crate::backup::input::SnapshotInput;
-use crate::backup::names::{BackupFile, parse_backup_path};
-use crate::backup::progress::Progress;
 use kat_server::config::Inputs;
 use kat_server::errors::{Failure, Report, disk};
+use kat_server::snapshot::{
+    BackupFile, HashPolicy, Progress, SnapshotInput, check_snapshot_file, interrupted_error,
+    parse_backup_path,
+};
 
 /// The file extensions of archives, which are listed only if they hold a snapshot.
 const ARCHIVE_EXTENSIONS: [&str; 4] = ["gz", "tar", "tgz", "zip"];
@@ -78,7 +78,7 @@ pub fn list(
             Ok(revision)
         });
         if progress.is_cancelled() {
-            return Err(crate::backup::progress::interrupted_error().into());
+            return Err(interrupted_error().into());
         }
 
         // An archive without an intact snapshot may be an unrelated file, so it is not listed.

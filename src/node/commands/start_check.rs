@@ -10,17 +10,17 @@ use std::time::Duration;
 use serde_json::{Value, from_value};
 
 use super::join_unattended::ConfiguredJoin;
-use crate::admin::AdminClient;
-use crate::data_dir::lineage::check_not_replaced;
 use crate::data_dir::machine::lost_data_error;
 use crate::data_dir::place::{self, DataDirectory};
-use crate::data_dir::refusals::check_startable;
+use crate::data_dir::refusals::{check_not_replaced, check_startable};
 use crate::data_dir::state_file::{DataDirContents, NodeRecord};
 use crate::pki::Pki;
 use crate::ports::Ports;
+use kat_ops::admin::AdminClient;
 use kat_proto::endpoint::Endpoint;
 use kat_proto::etcdserverpb::{AuthStatusRequest, AuthStatusResponse};
 use kat_server::config::{Address, Config, Inputs, Purpose, Spec, load};
+use kat_server::data_dir::DataDir;
 use kat_server::errors::{Failure, Kind, Report, quoted};
 use kat_server::log::printable;
 use kat_server::member::Lock;
@@ -77,7 +77,7 @@ pub async fn check_start(inputs: Inputs) -> Result<String, Failure> {
 /// Fails if the running node serves local users whom this release would refuse.
 async fn check_connected_users(
     running: &Config,
-    data_dir: &Path,
+    data_dir: &DataDir,
     users: LocalUsers,
 ) -> Result<(), Report> {
     let plaintext: Vec<_> = running.client_urls().into_iter().filter(|it| !it.is_secure).collect();

@@ -4,38 +4,33 @@
 //! A stopped node is examined as `kat-agent run` would start it, from its ports to the last row
 //! of its store. Nothing in the data directory changes.
 
-use std::fmt;
-use std::path::{Path, PathBuf};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use jiff::Timestamp;
 use rustix::fs::{Access, access};
 use serde::Serialize;
 use tokio::time::timeout;
 
-use crate::admin::AdminClient;
-use crate::context::facts::LogPosition;
-use crate::data_dir::lineage::check_not_replaced;
-use crate::data_dir::place::newest_mtime;
 use crate::data_dir::place::{self, DataDirectory};
 use crate::data_dir::refusals::{
-    check_startable, excluded_node_error, unfinished_join_error, unpromoted_learner_error,
-    with_repair_hint,
+    check_not_replaced, check_startable, excluded_node_error, unfinished_join_error,
+    unpromoted_learner_error, with_repair_hint,
 };
 use crate::data_dir::remember::start_command;
 use crate::data_dir::state_file::{NodeRecord, NodeState};
 use crate::options::replica_options;
 use crate::ports::Ports;
-use crate::status::Verdict;
-use crate::status::voters::REPLACED_CLUSTER_WARNING;
 use crate::systemctl;
 use kat_core::engine::free_bytes;
 use kat_core::tasks::spawn_blocking;
-use kat_proto::ids::{LogIndex, Term};
+use kat_ops::admin::AdminClient;
+use kat_ops::status::{REPLACED_CLUSTER_WARNING, Verdict};
 use kat_proto::units::size;
 use kat_server::config::{Inputs, InvalidConfig};
+use kat_server::data_dir::{DataDir, DataFile};
 use kat_server::errors::{Failure, Kind, Report, damaged, disk};
-use kat_server::member::{Lock, MEMBER, StoppedMember};
+use kat_server::member::lineage::LogPosition;
+use kat_server::member::{Lock, StoppedMember};
 
 /// The timeout for a running node's status response. The node itself waits up to 3.5 s for other
 /// members.
@@ -55,7 +50,7 @@ pub struct StoppedStatus {
     /// The node's name.
     pub node: String,
     /// The node's data directory.
-    pub data_dir: PathBuf,
+    pub data_dir: DataDir,
     /// What keeps the node from starting, if something does.
     pub cause: Option<Report>,
     /// The log position and revision of the node's store, if the store can be read.
@@ -64,45 +59,6 @@ pub struct StoppedStatus {
     pub next: String,
     /// A warning about when the node must not be started; `None` if it is the only member.
     pub warning: Option<String>,
-}
-
-impl LogPosition {
-    /// Creates a position from the last raft log entry, the revision and the time of the last
-    /// write.
-    pub(crate) fn new(
-        (index, term): (LogIndex, Term),
-        revision: i64,
-        written: Option<SystemTime>,
-    ) -> LogPosition {
-        let last_write = written.and_then(|time| time.try_into().ok());
-        LogPosition { term: term.0, index: index.0, revision, last_write }
-    }
-
-    /// Returns the log position of a stopped member. `written` is the time of its last write to
-    /// disk.
-    pub(crate) fn of_stopped_member(
-        member: &StoppedMember,
-        written: Option<SystemTime>,
-    ) -> LogPosition {
-        LogPosition::new(member.last, member.reader.revision(), written)
-    }
-
-    /// Returns the term and index for comparisons: the position with the higher pair has newer
-    /// data.
-    pub(crate) fn term_and_index(&self) -> (u64, u64) {
-        (self.term, self.index)
-    }
-}
-
-impl fmt::Display for LogPosition {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let LogPosition { term, index, revision, last_write } = self;
-        write!(f, "term {term}, index {index}, revision {revision}, last write ")?;
-        match last_write {
-            Some(time) => write!(f, "{time:.0}"),
-            None => f.write_str("unknown"),
-        }
-    }
 }
 
 /// Returns the status of the node whose data directory `inputs` select. The inner error is the
@@ -133,7 +89,7 @@ pub async fn verdict(inputs: Inputs) -> Result<Result<Verdict, Box<StoppedStatus
 
 /// Returns the error of a service that has exited. This command runs outside the service's sandbox,
 /// so its own checks can miss the cause.
-fn failed_service_error(data_dir: &Path) -> Option<Report> {
+fn failed_service_error(data_dir: &DataDir) -> Option<Report> {
     if !systemctl::controls(data_dir) || systemctl::property("Result")? != "exit-code" {
         return None;
     }
@@ -172,7 +128,6 @@ async fn examine_stopped_node(
         return Ok(status);
     }
 
-    let written = newest_mtime(&data_dir.join(MEMBER));
     let directory = data_dir.clone();
     let options = replica_options(&place.config, data_dir);
     let opened = spawn_blocking(move || StoppedMember::open(&directory, &options));
@@ -188,7 +143,7 @@ async fn examine_stopped_node(
         return Err(unfinished_join_error(data_dir).into());
     }
     status.store =
-        opened.as_ref().ok().map(|member| LogPosition::of_stopped_member(member, written));
+        opened.as_ref().ok().map(|member| LogPosition::of_stopped_member(member, data_dir));
 
     // Only the first cause is reported.
     let of_disk = check_not_replaced(data_dir)
@@ -208,8 +163,8 @@ async fn examine_stopped_node(
 }
 
 /// Returns the error for a data directory that the node cannot write; `None` if it is writable.
-fn unwritable_dir_error(data_dir: &Path) -> Option<Report> {
-    let paths = [data_dir.to_owned(), data_dir.join(MEMBER)];
+fn unwritable_dir_error(data_dir: &DataDir) -> Option<Report> {
+    let paths = [data_dir.to_path_buf(), data_dir.file(DataFile::Member)];
     paths.iter().find_map(|path| {
         let why = access(path, Access::READ_OK | Access::WRITE_OK | Access::EXEC_OK).err()?;
         Some(disk("write into", path, &why.into()))
@@ -217,7 +172,7 @@ fn unwritable_dir_error(data_dir: &Path) -> Option<Report> {
 }
 
 /// Returns the error for a data directory on a full disk; `None` if there is enough space.
-fn full_disk_error(data_dir: &Path) -> Option<Report> {
+fn full_disk_error(data_dir: &DataDir) -> Option<Report> {
     let free = free_bytes(data_dir);
     if FREE_DISK_BYTES_MIN <= free {
         return None;

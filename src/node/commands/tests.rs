@@ -8,19 +8,21 @@ use rustix::fs::{CWD, Mode, mkfifoat};
 
 use super::recover::examine;
 use super::snapshot_list::list;
-use super::snapshot_restore::{RestoreOptions, plan_restore};
+use super::snapshot_restore::plan_restore;
 use super::status::verdict;
-use crate::backup::progress::{Progress, interrupted_error};
-use crate::backup::write::write_store_snapshot;
 use crate::context::tests::TestDirectory;
 use crate::data_dir::refusals::{
     no_cluster_error, unfinished_join_error, unpromoted_learner_error,
 };
 use crate::data_dir::state_file::NodeState;
 use crate::options::replica_options;
+use kat_ops::saving::write::write_store_snapshot;
 use kat_proto::ids::{ClusterId, MemberId};
+use kat_server::data_dir::DataFile;
 use kat_server::errors::{Failure, Report};
-use kat_server::member::{NODE_RECORD, Origin, StoppedMember, create};
+use kat_server::member::{Origin, StoppedMember, create};
+use kat_server::restore::RestoreOptions;
+use kat_server::snapshot::{Progress, interrupted_error};
 
 #[track_caller]
 fn refusal<T>(outcome: Result<T, Failure>) -> Report {
@@ -67,7 +69,7 @@ async fn a_joining_node_is_recovered_only_if_it_has_a_snapshot() {
 
     let directory = TestDirectory::new(NodeState::JoinInProgress);
     create(&directory.paths.data_dir, &directory.alone()).unwrap();
-    assert_eq!(examine(directory.inputs.clone()).await.unwrap().cluster, "home");
+    assert_eq!(examine(directory.inputs.clone()).await.unwrap().cluster(), "home");
 }
 
 #[tokio::test]
@@ -118,7 +120,7 @@ fn a_restore_that_is_interrupted_after_the_import_keeps_the_old_store() {
     let (directory, file) = stopped_with_snapshot();
     let options = RestoreOptions { file, skip_hash_check: false, dry_run: false };
     let data_dir = &directory.paths.data_dir;
-    let record = || fs::read(data_dir.join(NODE_RECORD)).unwrap();
+    let record = || fs::read(data_dir.file(DataFile::NodeRecord)).unwrap();
     let siblings = || fs::read_dir(data_dir.parent().unwrap()).unwrap().count();
     let before = (record(), siblings());
 
@@ -131,6 +133,6 @@ fn a_restore_that_is_interrupted_after_the_import_keeps_the_old_store() {
 
     let progress = Progress::default();
     let planned = plan_restore(&directory.inputs, &options, || Ok(None), &progress).unwrap();
-    assert!(planned.carry_out(&progress).unwrap().old.is_some());
+    assert!(planned.carry_out(&progress).unwrap().is_some());
     assert_ne!(record(), before.0);
 }

@@ -8,11 +8,10 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-use crate::data_dir::state_file::BASELINE_FILE;
 use crate::files::{read_json, write_json};
 use kat_server::config::{Baseline, Config, DesiredFields, Spec};
+use kat_server::data_dir::{DataDir, DataFile};
 use kat_server::errors::{Kind, Report};
-use kat_server::member::NODE_RECORD;
 
 /// The configuration file of a running node.
 #[derive(Default)]
@@ -47,12 +46,12 @@ pub(crate) struct PendingConfig {
 
 impl ConfigFile {
     /// Loads the baseline of the file with which a node starts.
-    pub(crate) fn open(config: &Config, data_dir: &Path) -> ConfigFile {
+    pub(crate) fn open(config: &Config, data_dir: &DataDir) -> ConfigFile {
         let source = config.source.as_ref().filter(|path| path.is_file());
         let Some(path) = source.and_then(|path| std::path::absolute(path).ok()) else {
             return ConfigFile::default();
         };
-        let tracked = match read_json::<TrackedFile>(&data_dir.join(BASELINE_FILE)) {
+        let tracked = match read_json::<TrackedFile>(&data_dir.file(DataFile::Baseline)) {
             Some(saved) if saved.path == path => saved,
             _ => TrackedFile { path, baseline: Baseline::default() },
         };
@@ -78,7 +77,7 @@ impl ConfigFile {
     pub(crate) fn refresh(
         &mut self,
         node: &Config,
-        data_dir: &Path,
+        data_dir: &DataDir,
         stored: &str,
     ) -> PendingConfig {
         let mut pending = PendingConfig::default();
@@ -108,7 +107,7 @@ impl ConfigFile {
             // The baseline has each field's value when the file last agreed with the store.
             pending.unapplied = tracked.baseline.advance(file, &stored);
         }
-        if let Err(why) = write_json(&data_dir.join(BASELINE_FILE), tracked) {
+        if let Err(why) = write_json(&data_dir.file(DataFile::Baseline), tracked) {
             // The next status tries again.
             tracing::debug!(%why, "cannot record the baseline of the configuration file");
         }
@@ -119,7 +118,7 @@ impl ConfigFile {
 /// Returns the error with which a start would fail, if the `dataDir` of a file has no node.
 fn empty_data_dir_error(file: &DesiredFields, path: &Path) -> Option<Report> {
     let data_dir = Path::new(file.fields.get("dataDir")?.as_str()?);
-    if !data_dir.is_absolute() || data_dir.join(NODE_RECORD).exists() {
+    if !data_dir.is_absolute() || DataDir::new(data_dir).is_of_node() {
         return None;
     }
     let what = format!("its dataDir {} has no node", data_dir.display());

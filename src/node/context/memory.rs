@@ -10,8 +10,8 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::config_file::{ConfigFile, PendingConfig};
-use super::facts::{AuthorityFacts, Backup, DiskSpace};
 use kat_server::errors::Report;
+use kat_server::member::status::facts::{AuthorityFacts, Backup, DiskSpace};
 use kat_wire::api::{ClientCertificate, Gauge};
 
 /// The advice for a node that saves its backups elsewhere, because another data directory has
@@ -26,9 +26,6 @@ pub(crate) struct TaskFindings {
     pub(crate) complaint: Option<String>,
     /// The Prometheus gauges from the last cluster status.
     pub(crate) cluster: Vec<Gauge>,
-    /// The name of the node whose recovery or restore has replaced this cluster, once that is
-    /// known.
-    pub(crate) replaced_by: Option<String>,
     /// The changes to the configuration that are not in effect.
     pub(crate) pending_config: PendingConfig,
     /// Whether the node belongs to the service, which would not start at the next boot.
@@ -51,6 +48,8 @@ pub(crate) struct TaskFindings {
     pub(crate) authority: AuthorityFacts,
     /// The newest certificate of each client.
     pub(crate) client_certificates: Vec<ClientCertificate>,
+    /// The clients whose CA was lost in a restore.
+    pub(crate) locked_out_clients: Vec<String>,
 }
 
 /// A running node's start time, and the cached results of its periodic tasks.

@@ -13,9 +13,10 @@ use super::state_file::{DataDirContents, NodeRecord, NodeState, inspect_data_dir
 use crate::pki::{AccessFile, Pki};
 use kat_core::replica::Replica;
 use kat_server::config::{Inputs, Purpose, Repair, load};
+use kat_server::data_dir::make_private;
 use kat_server::errors::Report;
+use kat_server::member::Lock;
 use kat_server::member::repair::write_peers;
-use kat_server::member::{Lock, make_private};
 use kat_upkeep::repair::KnownPeers;
 use kat_upkeep::succession::predecessors;
 

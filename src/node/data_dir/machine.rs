@@ -19,8 +19,8 @@ use kat_proto::endpoint::Endpoint;
 use kat_proto::paths::unless_missing;
 use kat_proto::small_file::{self, CONFIG_BYTES_MAX};
 use kat_server::config::Config;
+use kat_server::data_dir::DataDir;
 use kat_server::errors::{Kind, Report, disk, quoted};
-use kat_server::member::MEMBER;
 use kat_server::process::{is_of_service, is_unit_enabled, service_setup_hint};
 
 /// The file in `agent_dir` that records the token id and member id of the last join that exited.
@@ -40,7 +40,7 @@ const ETCD_UNIT_MASK: &str = "/etc/systemd/system/etcd.service";
 #[serde(rename_all = "camelCase")]
 pub(crate) struct NodeNote {
     pub(crate) cluster: String,
-    data_dir: PathBuf,
+    data_dir: DataDir,
     /// Whether the node's first join was rolled back, so that it has neither data nor a member.
     #[serde(default)]
     pub(crate) is_undone_join: bool,
@@ -177,7 +177,7 @@ pub(crate) fn lost_data_error(paths: &Paths) -> Report {
 
     let dir = quoted(&paths.data_dir);
     // The data still exists if the note names a directory that has a member.
-    let elsewhere = note.as_ref().filter(|note| note.data_dir.join(MEMBER).exists());
+    let elsewhere = note.as_ref().filter(|note| note.data_dir.member().exists());
     let hint = elsewhere.and_then(|note| service_setup_hint(&note.data_dir));
     let find = hint
         .as_deref()
@@ -206,10 +206,11 @@ pub(crate) fn find_etcd(config: &Config, paths: &Paths) -> Option<Report> {
     let configured = variables.lines().filter_map(|it| it.trim().strip_prefix("ETCD_DATA_DIR="));
     let configured = configured.map(|value| PathBuf::from(value.trim_matches(['"', '\''])));
     let usual = subdirectories(Path::new(ETCD_HOME)).chain([ETCD_HOME.into()]);
-    let data_dir = configured.chain(usual).find(|directory| directory.join(MEMBER).is_dir())?;
+    let data_dir =
+        configured.chain(usual).map(DataDir::new).find(|directory| directory.member().is_dir())?;
 
     let what = format!("this machine has the data of an etcd cluster in {}", data_dir.display());
-    let member = quoted(&data_dir.join(MEMBER));
+    let member = quoted(&data_dir.member());
     Some(other_store_error(&what, &format!("stop it, and run   mv {member} {member}-old")))
 }
 

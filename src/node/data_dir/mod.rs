@@ -5,12 +5,10 @@
 //! - `state_file.rs`: reads and writes `kat-state.json`.
 //! - `remember.rs`: merges that file into the configuration.
 //! - `copy.rs`: keeps a copy of that file with the keys, for an emptied directory.
-//! - `lineage.rs`: records which cluster has replaced which.
 //! - `machine.rs`: finds the cluster that a machine without a node has or awaits.
 //! - `refusals.rs`: the errors for an unusable directory.
 
 pub(super) mod copy;
-pub(super) mod lineage;
 pub(super) mod machine;
 pub(super) mod paths;
 pub(super) mod place;

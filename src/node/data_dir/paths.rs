@@ -14,8 +14,9 @@ use rustix::fs::{Access, access};
 
 use kat_core::engine::{planted, synced};
 use kat_server::config::{Config, InvalidConfig, Problem, ProblemKind, Purpose, Spec, are_nested};
+use kat_server::data_dir::{DataDir, DataFile};
 use kat_server::errors::{Failure, Report, disk};
-use kat_server::member::{NODE_RECORD, PKI, SOCKET, check_backup_dir, check_store_dir};
+use kat_server::member::{check_backup_dir, check_store_dir};
 use kat_server::process::is_of_service;
 
 /// The fix that is suggested to a user who may not use the system's directories.
@@ -26,7 +27,7 @@ const RUN_AS_ROOT_HINT: &str =
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Paths {
     /// The data directory: the store and `kat-state.json`.
-    pub data_dir: PathBuf,
+    pub data_dir: DataDir,
     /// The directory for backups.
     pub backup_path: PathBuf,
     /// The directory for keys and certificates; by default below the data directory.
@@ -46,7 +47,7 @@ pub struct Paths {
 /// The default paths of the system, or those of the user.
 #[derive(Clone, Debug)]
 struct DefaultPaths {
-    data_dir: PathBuf,
+    data_dir: DataDir,
     backup_path: PathBuf,
     volume_base_path: PathBuf,
     agent_dir: PathBuf,
@@ -175,8 +176,8 @@ impl Paths {
     pub fn create(&self) -> Result<(), Failure> {
         self.check_store_dirs()?;
         // The owner of a directory could replace the keys of root's new node.
-        if !self.data_dir.join(NODE_RECORD).exists() {
-            for directory in [&self.data_dir, &self.pki_dir] {
+        if !self.data_dir.is_of_node() {
+            for directory in [&*self.data_dir, &self.pki_dir] {
                 let Ok(found) = fs::metadata(directory) else { continue };
                 planted::check_owner(directory, &found).map_err(Report::from)?;
             }
@@ -232,7 +233,7 @@ impl DefaultPaths {
         let run = dirs_from_env(environment, "RUNTIME_DIRECTORY").into_iter().next();
 
         Self {
-            data_dir: agent.join("etcd"),
+            data_dir: DataDir::new(agent.join("etcd")),
             backup_path: kat.join("backups"),
             volume_base_path: kat.join("volumes"),
             // Not beside the store, which may have a disk of its own.
@@ -256,7 +257,7 @@ impl DefaultPaths {
             None => data.join("agents").join(node),
         };
         Some(Self {
-            data_dir: data.join("etcd"),
+            data_dir: DataDir::new(data.join("etcd")),
             backup_path: data.join("backups"),
             volume_base_path: data.join("volumes"),
             agent_dir,
@@ -265,18 +266,18 @@ impl DefaultPaths {
     }
 
     fn has_node(&self) -> bool {
-        self.data_dir.join(NODE_RECORD).exists()
+        self.data_dir.is_of_node()
     }
 }
 
 impl ConfiguredPaths<'_> {
     fn with_defaults(self, defaults: DefaultPaths, xdg_reason: Option<String>) -> Paths {
         let or = |path: Option<&Path>, default: PathBuf| path.map_or(default, Path::to_owned);
-        let data_dir = or(self.data_dir, defaults.data_dir);
+        let data_dir = self.data_dir.map_or(defaults.data_dir, DataDir::new);
         Paths {
             // These belong to one node, and several nodes may run on this machine.
-            pki_dir: or(self.pki_dir, data_dir.join(PKI)),
-            socket: self.socket.unwrap_or_else(|| data_dir.join(SOCKET)),
+            pki_dir: or(self.pki_dir, data_dir.file(DataFile::Pki)),
+            socket: self.socket.unwrap_or_else(|| data_dir.file(DataFile::Socket)),
             data_dir,
             backup_path: or(self.backup_path, defaults.backup_path),
             volume_base_path: or(self.volume_base_path, defaults.volume_base_path),
@@ -312,16 +313,16 @@ impl ConfiguredPaths<'_> {
     fn unwritable_default_reason(&self, defaults: &DefaultPaths) -> Option<String> {
         let mut needed = Vec::new();
         if self.data_dir.is_none() {
-            needed.push(&defaults.data_dir);
+            needed.push(&*defaults.data_dir);
         }
         if self.backup_path.is_none() {
             needed.push(&defaults.backup_path);
         }
         needed.push(&defaults.agent_dir);
         if self.socket.is_none() {
-            needed.extend(&defaults.runtime_dir);
+            needed.extend(defaults.runtime_dir.as_deref());
         }
-        needed.into_iter().find_map(|path| unwritable_reason(path))
+        needed.into_iter().find_map(unwritable_reason)
     }
 
     /// Chooses the data directory for `run`. Returns the reason to use the user's paths; `None` to

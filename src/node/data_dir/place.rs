@@ -1,16 +1,12 @@
 //! [`DataDirectory`]: the data directory that a command operates on, with its configuration and
 //! contents.
 
-use std::fs;
-use std::path::Path;
-use std::time::SystemTime;
-
 use super::machine::{find_other_cluster, no_node_error};
 use super::paths::{Paths, choose};
 use super::refusals::etcd_store_error;
 use super::remember::with_node_record;
 use super::state_file::{DataDirContents, NodeRecord, inspect_data_dir};
-use crate::admin::AdminClient;
+use kat_ops::admin::AdminClient;
 use kat_server::config::{
     Config, Inputs, InvalidConfig, Problem, ProblemKind, Purpose, Spec, load_despite_file_errors,
 };
@@ -103,17 +99,4 @@ pub(crate) fn existing_paths(look: &Config, inputs: &Inputs) -> Result<Paths, In
 /// Returns the admin socket client for the data directory that `inputs` select.
 pub fn local_node(inputs: Inputs) -> Result<AdminClient, Failure> {
     Ok(AdminClient::for_data_dir(&of(inputs)?.paths.data_dir))
-}
-
-/// Returns when a file below a directory was last written.
-pub(crate) fn newest_mtime(directory: &Path) -> Option<SystemTime> {
-    let entries = fs::read_dir(directory).ok()?.flatten();
-    let times = entries.filter_map(|entry| {
-        if entry.file_type().ok()?.is_dir() {
-            newest_mtime(&entry.path())
-        } else {
-            entry.metadata().ok()?.modified().ok()
-        }
-    });
-    times.max()
 }

@@ -1,17 +1,16 @@
 //! The failures of `init`, `run`, `recover` and `status` for a data directory that they cannot
 //! use.
 
-use std::path::Path;
-
 use super::state_file::{NodeRecord, NodeState};
+use kat_server::data_dir::{DataDir, DataFile, is_mount_point, member_exists};
 use kat_server::errors::{Kind, Report, quoted};
-use kat_server::member::{NODE_RECORD, RECORD_COPY, is_mount_point, member_exists};
+use kat_server::member::lineage::read_replacing_member;
 use kat_server::process::{is_of_service, start_command};
 use kat_wire::api::Exclusion;
 
 /// Fails if the node's recorded state forbids a start: its `init` is incomplete, its `join` has
 /// created no member yet, or it was removed.
-pub(crate) fn check_startable(record: &NodeRecord, data_dir: &Path) -> Result<(), Report> {
+pub(crate) fn check_startable(record: &NodeRecord, data_dir: &DataDir) -> Result<(), Report> {
     match record.state {
         NodeState::InitRequested | NodeState::Initialised | NodeState::Joined => Ok(()),
         // The cluster may need this node's vote already, and `join` would then find no quorum.
@@ -25,7 +24,7 @@ pub(crate) fn check_startable(record: &NodeRecord, data_dir: &Path) -> Result<()
 }
 
 /// Returns the error for a data directory that holds no node.
-pub(crate) fn no_cluster_error(data_dir: &Path) -> Report {
+pub(crate) fn no_cluster_error(data_dir: &DataDir) -> Report {
     let what = format!("there is no cluster in {}", data_dir.display());
     if is_of_service(data_dir) {
         let fix = "kat-agent token create   on a node of a cluster prints the line that joins it\n\
@@ -43,7 +42,7 @@ pub(crate) fn no_cluster_error(data_dir: &Path) -> Report {
 }
 
 /// Returns the error for an empty data directory whose node's keys still exist.
-pub(crate) fn emptied_dir_error(record: &NodeRecord, data_dir: &Path) -> Report {
+pub(crate) fn emptied_dir_error(record: &NodeRecord, data_dir: &DataDir) -> Report {
     let NodeRecord { cluster_name, node_name, .. } = record;
     let dir = data_dir.display();
     let what = format!("{dir} is empty, but it had {node_name} of cluster \"{cluster_name}\"");
@@ -56,7 +55,7 @@ pub(crate) fn emptied_dir_error(record: &NodeRecord, data_dir: &Path) -> Report 
 }
 
 /// Returns the error for a data directory in which `init` has not completed.
-pub(crate) fn unfinished_init_error(data_dir: &Path) -> Report {
+pub(crate) fn unfinished_init_error(data_dir: &DataDir) -> Report {
     let what = format!("the cluster in {} is only partly initialized", data_dir.display());
     let dir = quoted(data_dir);
     let fix = format!(
@@ -66,7 +65,7 @@ pub(crate) fn unfinished_init_error(data_dir: &Path) -> Report {
 }
 
 /// Returns the error for a data directory that holds the store of a drop-in etcd.
-pub(crate) fn etcd_store_error(data_dir: &Path) -> Report {
+pub(crate) fn etcd_store_error(data_dir: &DataDir) -> Report {
     let what = format!("{} holds the store of a drop-in etcd", data_dir.display());
     let dir = quoted(data_dir);
     let fix = format!(
@@ -79,14 +78,14 @@ pub(crate) fn etcd_store_error(data_dir: &Path) -> Report {
 }
 
 /// Returns the error for a data directory that contains unrelated files.
-pub(crate) fn foreign_files_error(data_dir: &Path, names: &[String]) -> Report {
+pub(crate) fn foreign_files_error(data_dir: &DataDir, names: &[String]) -> Report {
     let what = format!("{} contains unrelated files", data_dir.display());
     let fix = "name another --data-dir, or move the files away";
     Kind::FOREIGN_FILES.report(what, fix).because(names.join(", "))
 }
 
 /// Returns the error for a data directory whose node has not completed `join`.
-pub(crate) fn unfinished_join_error(data_dir: &Path) -> Report {
+pub(crate) fn unfinished_join_error(data_dir: &DataDir) -> Report {
     let what = format!("{} belongs to a node that is joining a cluster", data_dir.display());
     let dir = quoted(data_dir);
     let fix = format!(
@@ -97,7 +96,7 @@ pub(crate) fn unfinished_join_error(data_dir: &Path) -> Report {
 }
 
 /// Returns the error for a joining node that has received its snapshot, but is not a voter yet.
-pub(crate) fn unpromoted_learner_error(data_dir: &Path) -> Report {
+pub(crate) fn unpromoted_learner_error(data_dir: &DataDir) -> Report {
     let report = unfinished_join_error(data_dir);
     let dir = quoted(data_dir);
     let recover = format!("kat-agent recover --data-dir {dir}   if all other nodes are lost");
@@ -105,7 +104,7 @@ pub(crate) fn unpromoted_learner_error(data_dir: &Path) -> Report {
 }
 
 /// Returns the error for a data directory whose node was removed from its cluster.
-pub(crate) fn removed_node_error(record: &NodeRecord, data_dir: &Path) -> Report {
+pub(crate) fn removed_node_error(record: &NodeRecord, data_dir: &DataDir) -> Report {
     let NodeRecord { cluster_name, node_name, .. } = record;
     let what = format!("{node_name} was removed from cluster \"{cluster_name}\"");
     let fix = format!(
@@ -122,7 +121,7 @@ pub(crate) fn removed_node_error(record: &NodeRecord, data_dir: &Path) -> Report
 
 /// Returns the error for a node whose cluster was replaced on the node `by`, through `recover` or
 /// `snapshot restore`.
-pub(crate) fn cluster_replaced_error(by: &str, data_dir: &Path) -> Report {
+pub(crate) fn cluster_replaced_error(by: &str, data_dir: &DataDir) -> Report {
     let what = format!("the cluster of this node was replaced: {by} was recovered or restored");
     let dir = quoted(data_dir);
     let fix = format!(
@@ -136,8 +135,13 @@ pub(crate) fn cluster_replaced_error(by: &str, data_dir: &Path) -> Report {
     Kind::REPLACED.report(what, fix).because(why)
 }
 
+/// Fails if the data directory's cluster was replaced by a recovery or a restore on another node.
+pub(crate) fn check_not_replaced(data_dir: &DataDir) -> Result<(), Report> {
+    read_replacing_member(data_dir)?.map_or(Ok(()), |by| Err(cluster_replaced_error(&by, data_dir)))
+}
+
 /// Returns the error for a node whose data directory the other members refuse.
-pub(crate) fn excluded_node_error(why: Exclusion, data_dir: &Path) -> Report {
+pub(crate) fn excluded_node_error(why: Exclusion, data_dir: &DataDir) -> Report {
     let fix = match why {
         Exclusion::Copied => "do not start this copy again; for one more node, run   kat-agent \
                               token create   on another node, and here\n\
@@ -153,16 +157,16 @@ pub(crate) fn excluded_node_error(why: Exclusion, data_dir: &Path) -> Report {
 }
 
 /// Returns the error for a damaged or missing `kat-state.json`. The store may be intact.
-pub(crate) fn damaged_record_error(data_dir: &Path, has_copy: bool) -> Report {
-    let path = data_dir.join(NODE_RECORD);
-    let copy = data_dir.join(RECORD_COPY);
+pub(crate) fn damaged_record_error(data_dir: &DataDir, has_copy: bool) -> Report {
+    let path = data_dir.file(DataFile::NodeRecord);
+    let copy = data_dir.file(DataFile::RecordCopy);
     let dir = quoted(data_dir);
     let fix = if has_copy {
         let from = quoted(&copy);
         let to = quoted(&path);
         format!("cp {from} {to}   and then\n{}", start_command(data_dir, false))
     } else if is_mount_point(data_dir) {
-        let below = data_dir.join("etcd");
+        let below = DataDir::new(data_dir.file(DataFile::Nested));
         format!("leave all files as they are, and use a directory below: {}", repair_hint(&below))
     } else {
         format!("mv {dir} {dir}-damaged   and then: {}", repair_hint(data_dir))
@@ -173,7 +177,7 @@ pub(crate) fn damaged_record_error(data_dir: &Path, has_copy: bool) -> Report {
 }
 
 /// Adds the repair instructions to the error for a damaged store. Other errors are unchanged.
-pub(crate) fn with_repair_hint(report: Report, data_dir: &Path) -> Report {
+pub(crate) fn with_repair_hint(report: Report, data_dir: &DataDir) -> Report {
     if !report.is_damage() {
         return report;
     }
@@ -182,7 +186,7 @@ pub(crate) fn with_repair_hint(report: Report, data_dir: &Path) -> Report {
 
 /// Returns the instructions for getting a node's data back. `join` and `restore` both move a
 /// damaged store aside.
-pub(crate) fn repair_hint(data_dir: &Path) -> String {
+pub(crate) fn repair_hint(data_dir: &DataDir) -> String {
     let dir = quoted(data_dir);
     format!(
         "if other nodes have the data, {}\n\
@@ -195,7 +199,7 @@ pub(crate) fn repair_hint(data_dir: &Path) -> String {
 }
 
 /// Returns the command with which the node of a data directory leaves its cluster.
-pub(crate) fn leave_command(data_dir: &Path) -> String {
+pub(crate) fn leave_command(data_dir: &DataDir) -> String {
     if is_of_service(data_dir) {
         "kat-agent leave".to_owned()
     } else {
@@ -203,7 +207,7 @@ pub(crate) fn leave_command(data_dir: &Path) -> String {
     }
 }
 
-fn rejoin_hint(data_dir: &Path) -> String {
+fn rejoin_hint(data_dir: &DataDir) -> String {
     let dir = quoted(data_dir);
     format!(
         "run   kat-agent token create   on another node, and here\n\

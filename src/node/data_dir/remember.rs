@@ -4,13 +4,14 @@
 //! values from `kat-state.json` instead.
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf, absolute};
+use std::path::{PathBuf, absolute};
 
 use super::paths::choose;
 use super::place;
 use super::state_file::{DataDirContents, NodeRecord, inspect_data_dir};
 use crate::pki::Pki;
 use kat_server::config::{Inputs, Purpose, StoredConfig, load, load_despite_file_errors};
+use kat_server::data_dir::DataDir;
 use kat_server::errors::Failure;
 use kat_server::process::start_command as start;
 
@@ -89,17 +90,17 @@ pub fn client_certificate(inputs: Inputs) -> Result<[PathBuf; 3], Failure> {
 }
 
 /// Returns the command that starts the stopped node of a data directory.
-pub(crate) fn start_command(data_dir: &Path, environment: &BTreeMap<String, String>) -> String {
+pub(crate) fn start_command(data_dir: &DataDir, environment: &BTreeMap<String, String>) -> String {
     let unusual = non_default_data_dir(data_dir, environment);
     start(unusual.as_deref().unwrap_or(data_dir), unusual.is_none())
 }
 
 /// Returns the data directory if commands on this machine need `--data-dir` to find it.
 pub(crate) fn non_default_data_dir(
-    data_dir: &Path,
+    data_dir: &DataDir,
     environment: &BTreeMap<String, String>,
 ) -> Option<PathBuf> {
-    let data_dir = absolute(data_dir).unwrap_or_else(|_| data_dir.to_owned());
+    let data_dir = absolute(data_dir).map_or_else(|_| data_dir.clone(), DataDir::new);
     let environment = environment.clone();
     let bare = Inputs { purpose: Purpose::Look, environment, ..Inputs::default() };
     // The next shell may have neither the file nor the variables of this one.
@@ -107,5 +108,5 @@ pub(crate) fn non_default_data_dir(
         let paths = choose(&config, Purpose::Look, &bare.environment);
         config.spec.data_dir.is_none() && paths.is_ok_and(|paths| paths.data_dir == data_dir)
     });
-    if is_found { None } else { Some(data_dir) }
+    if is_found { None } else { Some(data_dir.to_path_buf()) }
 }

@@ -21,28 +21,15 @@ use super::refusals::damaged_record_error;
 use kat_core::engine::synced;
 use kat_proto::small_file::{self, CONFIG_BYTES_MAX};
 use kat_server::config::{Config, LostAddresses};
+use kat_server::data_dir::{DataDir, DataFile, Kept};
 use kat_server::errors::{Report, disk};
-use kat_server::member::repair::{PEERS, RECORD as REPAIRS};
-use kat_server::member::{
-    LOCK, LOST_AND_FOUND, MEMBER, NEW_MEMBER, NODE_RECORD, PKI, RECORD_COPY, RESERVE, SOCKET,
-};
 use kat_server::process::may_block;
+use kat_server::snapshot::BackupOwner;
 use kat_wire::api::Exclusion;
-
-/// The temporary file to which a new `kat-state.json` is written before the rename.
-const RECORD_TEMP_FILE: &str = "kat-state.json.new";
 
 /// The text between the fields of `kat-state.json` and the checksum's value, which comes last.
 /// Files of earlier versions have no checksum.
 const CHECKSUM_FIELD_PREFIX: &str = ",\n  \"checksum\": \"";
-
-/// The file with the values in `cluster.kat` that are no edits for `config apply`.
-pub(crate) const BASELINE_FILE: &str = "config-baseline.json";
-
-/// The name prefix of the subdirectories in which `kat-agent leave` has set a node's files aside.
-pub(crate) const LEFT_DIR_PREFIX: &str = "left-";
-/// The name suffix of the directory that a restore has replaced. A timestamp follows.
-pub(crate) const OLD_DIR_SUFFIX: &str = "-old-";
 
 /// The maximum number of unrelated files in a data directory that an error lists.
 const LISTED_FILES_MAX: usize = 5;
@@ -175,6 +162,11 @@ impl NodeRecord {
         old != Some(new)
     }
 
+    /// Returns the cluster and the node as the names of its backups have them.
+    pub(crate) fn backup_owner(&self) -> BackupOwner {
+        BackupOwner::new(&self.cluster_name, &self.uid, &self.node_name)
+    }
+
     /// Returns the newest cluster configuration, as JSON, that the node has seen in the store.
     pub(crate) fn newest_config(&self) -> &str {
         self.newer_config.as_ref().unwrap_or(&self.cluster_config)
@@ -196,7 +188,7 @@ pub(crate) enum DataDirContents {
 }
 
 /// Reads what a data directory holds, and changes nothing.
-pub(crate) fn inspect_data_dir(data_dir: &Path) -> Result<DataDirContents, Report> {
+pub(crate) fn inspect_data_dir(data_dir: &DataDir) -> Result<DataDirContents, Report> {
     let entries = match fs::read_dir(data_dir) {
         Ok(entries) => entries,
         Err(why) if why.kind() == io::ErrorKind::NotFound => return Ok(DataDirContents::Empty),
@@ -208,35 +200,42 @@ pub(crate) fn inspect_data_dir(data_dir: &Path) -> Result<DataDirContents, Repor
         names.push(entry.file_name().to_string_lossy().into_owned());
     }
 
-    if names.iter().any(|name| name == NODE_RECORD || name == RECORD_COPY) {
+    if names
+        .iter()
+        .any(|name| name == DataFile::NodeRecord.name() || name == DataFile::RecordCopy.name())
+    {
         return read_node_record(data_dir).map(|record| DataDirContents::Node(Box::new(record)));
     }
-    if names.iter().any(|name| name == MEMBER || name == NEW_MEMBER) {
+    if names
+        .iter()
+        .any(|name| name == DataFile::Member.name() || name == DataFile::NewMember.name())
+    {
         return Ok(DataDirContents::EtcdStore);
     }
 
     // A node that was stopped while it was joining has left the last two.
     let own = [
-        kat_archive::Location::LOCAL,
-        BASELINE_FILE,
-        LOCK,
-        RECORD_TEMP_FILE,
-        LOST_AND_FOUND,
-        PKI,
-        PEERS,
-        REPAIRS,
-        RESERVE,
-        SOCKET,
-    ];
-    names.retain(|name| !own.contains(&name.as_str()) && !name.starts_with(LEFT_DIR_PREFIX));
+        DataFile::Archive,
+        DataFile::Baseline,
+        DataFile::Lock,
+        DataFile::NewRecord,
+        DataFile::LostAndFound,
+        DataFile::Pki,
+        DataFile::Peers,
+        DataFile::Repairs,
+        DataFile::Reserve,
+        DataFile::Socket,
+    ]
+    .map(DataFile::name);
+    names.retain(|name| !own.contains(&name.as_str()) && !Kept::Left.has_name(name));
     names.sort_unstable();
     names.truncate(LISTED_FILES_MAX);
     Ok(if names.is_empty() { DataDirContents::Empty } else { DataDirContents::ForeignFiles(names) })
 }
 
-fn read_node_record(data_dir: &Path) -> Result<NodeRecord, Report> {
-    read_record_file(&data_dir.join(NODE_RECORD))?.map_err(|why| {
-        let has_copy = matches!(read_record_file(&data_dir.join(RECORD_COPY)), Ok(Ok(_)));
+fn read_node_record(data_dir: &DataDir) -> Result<NodeRecord, Report> {
+    read_record_file(&data_dir.file(DataFile::NodeRecord))?.map_err(|why| {
+        let has_copy = matches!(read_record_file(&data_dir.file(DataFile::RecordCopy)), Ok(Ok(_)));
         damaged_record_error(data_dir, has_copy).because(why)
     })
 }
@@ -275,11 +274,11 @@ impl NodeRecord {
     }
 
     /// Replaces `kat-state.json` and its copy. Both files are synced when this returns.
-    pub(crate) fn write(&self, data_dir: &Path) -> Result<(), Report> {
-        let new = data_dir.join(RECORD_TEMP_FILE);
+    pub(crate) fn write(&self, data_dir: &DataDir) -> Result<(), Report> {
+        let new = data_dir.file(DataFile::NewRecord);
         let text = self.encode();
-        for name in [NODE_RECORD, RECORD_COPY] {
-            let path = data_dir.join(name);
+        for name in [DataFile::NodeRecord, DataFile::RecordCopy] {
+            let path = data_dir.file(name);
             may_block(|| synced::replace(&path, &new, text.as_bytes(), 0o600))
                 .map_err(|why| disk("write", &path, &why))?;
         }
@@ -316,15 +315,17 @@ mod tests {
     #[test]
     fn a_record_is_read_as_it_was_written() {
         let folder = tempfile::tempdir().unwrap();
-        record().write(folder.path()).unwrap();
+        record().write(&DataDir::new(folder.path())).unwrap();
         let second =
             NodeRecord { step: InitStep::Ready, state: NodeState::Initialised, ..record() };
-        second.write(folder.path()).unwrap();
-        let DataDirContents::Node(found) = inspect_data_dir(folder.path()).unwrap() else {
+        second.write(&DataDir::new(folder.path())).unwrap();
+        let DataDirContents::Node(found) = inspect_data_dir(&DataDir::new(folder.path())).unwrap()
+        else {
             panic!("a node is there")
         };
         assert_eq!(*found, second);
-        let text = fs::read_to_string(folder.path().join(NODE_RECORD)).unwrap();
+        let text =
+            fs::read_to_string(DataDir::new(folder.path()).file(DataFile::NodeRecord)).unwrap();
         assert!(text.contains(r#""state": "initialised""#), "{text}");
     }
 
@@ -344,9 +345,9 @@ mod tests {
     #[test]
     fn a_directory_is_recognised_by_its_files() {
         let folder = tempfile::tempdir().unwrap();
-        let look = || inspect_data_dir(folder.path()).unwrap();
+        let look = || inspect_data_dir(&DataDir::new(folder.path())).unwrap();
         assert!(matches!(
-            inspect_data_dir(&folder.path().join("absent")).unwrap(),
+            inspect_data_dir(&DataDir::new(folder.path().join("absent"))).unwrap(),
             DataDirContents::Empty
         ));
         fs::create_dir(folder.path().join("lost+found")).unwrap();
@@ -360,7 +361,7 @@ mod tests {
         assert_eq!(names, ["a", "b", "c", "d", "e"]);
         fs::create_dir(folder.path().join("member")).unwrap();
         assert!(matches!(look(), DataDirContents::EtcdStore));
-        fs::write(folder.path().join(NODE_RECORD), "{").unwrap();
-        assert_eq!(inspect_data_dir(folder.path()).unwrap_err().exit, 11);
+        fs::write(DataDir::new(folder.path()).file(DataFile::NodeRecord), "{").unwrap();
+        assert_eq!(inspect_data_dir(&DataDir::new(folder.path())).unwrap_err().exit, 11);
     }
 }

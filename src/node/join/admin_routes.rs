@@ -11,9 +11,9 @@ use super::removal::handle_member_remove;
 use super::token::JoinToken;
 use super::tokens;
 use super::wire::{CreateTokenRequest, NewToken, TokenRow};
-use crate::admin::{JsonResult, json_post_route};
 use crate::context::node::NodeContext;
 use crate::pki::Pki;
+use kat_ops::admin::{JsonResult, json_post_route};
 
 /// The request of `kat-agent member remove`.
 #[derive(Serialize, Deserialize)]

@@ -9,8 +9,8 @@ use jiff::Timestamp;
 use tokio::time::sleep;
 
 use super::changes::{
-    VoterCounts, display_name, find_stuck_voters, is_reachable, promote_learner,
-    propose_member_change, remove_if_learner, stuck_voter_error, unreachable_voters,
+    VoterCounts, display_name, find_stuck_voters, is_reachable, propose_member_change,
+    remove_if_learner, stuck_voter_error, unreachable_voters,
 };
 use super::tokens::{self, StoredToken, TokenHolder};
 use super::wire::{
@@ -24,6 +24,7 @@ use kat_proto::etcdserverpb::Member;
 use kat_proto::ids::{MemberId, Revision};
 use kat_proto::kat::log::{MemberAdd, MemberRemove, MemberUpdate};
 use kat_server::errors::{Kind, Report};
+use kat_server::member::promote_learner;
 use kat_server::process::START;
 
 /// The maximum number of learners, which limits concurrent joins. The raft leader sends a snapshot

@@ -1,21 +1,15 @@
 //! Proposes membership changes, and checks whether the cluster would keep its quorum.
 
-use std::time::Duration;
-
-use tokio::time::timeout;
-
 use crate::context::node::NodeContext;
 use crate::status::stuck_member_ids;
-use kat_core::replica::{Failure, Outcome, Replica, Unavailable};
+use kat_core::replica::Replica;
 use kat_core::store::{Caller, Request};
 use kat_proto::etcdserverpb::Member;
 use kat_proto::ids::MemberId;
-use kat_proto::kat::log::{MemberPromote, MemberRemove};
+use kat_proto::kat::log::MemberRemove;
 use kat_server::errors::{Kind, Report};
+use kat_server::member::{await_member_change, no_quorum_error};
 use kat_wire::api::Transport;
-
-/// The timeout for a membership change, which would wait forever without a quorum.
-const MEMBER_CHANGE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Proposes a membership change as the agent, so the store's users and roles do not apply.
 pub(crate) async fn propose_member_change(
@@ -23,22 +17,6 @@ pub(crate) async fn propose_member_change(
     request: Request,
 ) -> Result<(), Report> {
     await_member_change(replica.change_members(&Caller::agent(), request)).await
-}
-
-async fn await_member_change(change: impl Future<Output = Outcome>) -> Result<(), Report> {
-    match timeout(MEMBER_CHANGE_TIMEOUT, change).await {
-        Ok(Ok(_)) => Ok(()),
-        Ok(Err(Failure::Unavailable(Unavailable::LeaderChanged))) => {
-            let what = "another change of the voters came first, so this one was not made";
-            Err(Kind::UNSAFE.report(what, "run the same command again"))
-        }
-        Ok(Err(Failure::Rejected(why))) => {
-            let fix = "wait until other changes are complete, and try again";
-            Err(Kind::UNSAFE.report("the cluster refuses to change its members", fix).because(why))
-        }
-        Ok(Err(why)) => Err(no_quorum_error(&why)),
-        Err(_elapsed) => Err(no_quorum_error(&"no answer in time")),
-    }
 }
 
 /// Removes a member, unless the voters have changed from `seen`, the member list on which the
@@ -52,35 +30,12 @@ pub(super) async fn remove_member(
     await_member_change(replica.change_members_from(&Caller::agent(), request, seen)).await
 }
 
-/// Promotes a learner, unless the voters would then lack a quorum. Nodes may join concurrently, so
-/// the check is repeated on the members that the change applies to.
-pub(super) async fn promote_learner(
-    replica: &Replica,
-    peers: &Transport,
-    member: u64,
-) -> Result<(), Report> {
-    let down = Vec::from_iter(unreachable_voters(replica, peers).iter().map(|it| it.id));
-    let keeps_quorum = move |all: &[Member]| {
-        let voters = all.iter().filter(|other| !other.is_learner || other.id == member);
-        let up = voters.clone().filter(|voter| !down.contains(&voter.id)).count();
-        VoterCounts { total: voters.count(), up }.tolerated_failures().is_some()
-    };
-
-    let request = Request::MemberPromote(MemberPromote { member });
-    await_member_change(replica.change_members_if(&Caller::agent(), request, keeps_quorum)).await
-}
-
 /// Removes a learner, unless it has become a voter.
 pub(super) async fn remove_if_learner(replica: &Replica, member: u64) -> Result<(), Report> {
     let request = Request::MemberRemove(MemberRemove { member });
     let has_no_vote =
         move |all: &[Member]| all.iter().all(|other| other.id != member || other.is_learner);
     await_member_change(replica.change_members_if(&Caller::agent(), request, has_no_vote)).await
-}
-
-fn no_quorum_error(why: &dyn std::fmt::Display) -> Report {
-    let what = "the members cannot be changed: the cluster has no quorum";
-    Kind::NO_QUORUM.report(what, "start enough nodes for a quorum, and try again").because(why)
 }
 
 /// The voters that this member cannot reach.

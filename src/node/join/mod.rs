@@ -12,7 +12,7 @@
 //!
 //! - A token is bound to the key of the first node that uses it. An interrupted join can therefore
 //!   resume, and no other node can use the token.
-//! - Only the process that keeps running becomes a voter (`promotion.rs`).
+//! - Only the process that keeps running becomes a voter (`kat_server::member::promotion`).
 //! - A failed join is rolled back: first the membership, then the files of the new node.
 //! - A change that could cost the cluster its quorum is refused, unless the operator forces it.
 //! - Only agents write tokens: a client could otherwise reuse an old one.
@@ -29,7 +29,6 @@ pub(super) mod catch_up;
 mod changes;
 pub(super) mod client;
 mod cluster_routes;
-mod promotion;
 pub(super) mod removal;
 pub(super) mod token;
 mod tokens;
@@ -42,7 +41,7 @@ pub(super) use self::cluster_routes::serve_join_port;
 pub(super) use absent::remove_absent_learners;
 pub(super) use admitted::list_admitted_nodes;
 pub(super) use changes::propose_member_change;
-pub(super) use promotion::promote_this_node;
+pub(super) use cluster_routes::JOIN_POSITION_ROUTE;
 pub use removal::Removal;
-pub(super) use tokens::{AGENT_ONLY_PREFIX, TOKEN_KEY_PREFIX as TOKENS};
+pub(super) use tokens::AGENT_ONLY_PREFIX;
 pub use wire::{NewToken, TokenRow};

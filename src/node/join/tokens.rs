@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::token::{JoinToken, hash_secret};
 use super::wire::{JoinCredentials, TokenRow};
+use crate::keys::TOKEN_KEY_PREFIX;
 use kat_proto::etcdserverpb::Member;
 use kat_proto::ids::{MemberId, Revision};
 use kat_server::errors::{Kind, Report, store};
@@ -15,7 +16,6 @@ use kat_state::{Compare, KV, Op, StateStore};
 
 /// The key prefix that clients of the store can read, but only kat's nodes can change.
 pub(crate) const AGENT_ONLY_PREFIX: &str = "/kat/join/";
-pub(crate) const TOKEN_KEY_PREFIX: &str = "/kat/join/tokens/";
 
 /// How long a token is kept after it has expired, in seconds.
 const EXPIRED_TOKEN_RETENTION_SECONDS: i64 = 24 * 3600;

@@ -14,14 +14,13 @@ use tokio_util::sync::CancellationToken;
 use crate::context::node::NodeContext;
 use crate::pki::{NodeTls, log_renewal_failure};
 use crate::ports::{NodeListeners, Ports, listen_addresses};
-use crate::runtime::web_routes::web_routes;
 use crate::{certificates, join};
 use kat_core::tasks::spawn_blocking;
 use kat_proto::endpoint::Endpoint;
 use kat_proto::ids::MemberId;
 use kat_server::config::{Address, AddressTracker, Config};
 use kat_server::errors::Report;
-use kat_server::member::{ListenerCloser, Listeners};
+use kat_server::member::{ListenerCloser, Listeners, Routes};
 use kat_wire::api::{Listener, LocalUsers};
 
 /// How often the node checks its address.
@@ -35,13 +34,13 @@ pub(crate) async fn rebind_on_address_change(
     mut tracker: AddressTracker,
     tls: Option<NodeTls>,
     users: LocalUsers,
-    joining: Vec<Listener>,
+    (joining, routes): (Vec<Listener>, Routes),
     startup: ListenerCloser,
 ) {
     let mut served = NodeListeners { member: Listeners::default(), joining };
     loop {
         served = tokio::select! {
-            () = serve_listeners(&local, served) => return,
+            () = serve_listeners(&local, &routes, served) => return,
             next = wait_for_new_address(&local, &mut tracker) => next.with_tls(tls.as_ref(), users),
         };
         startup.close_all_except(&listen_addresses(&local.location.current_config()));
@@ -132,7 +131,7 @@ async fn switch_to_address(local: &NodeContext, address: Address) -> Result<Port
 }
 
 /// Serves listeners, and never returns. Dropping the future closes them and their connections.
-async fn serve_listeners(local: &NodeContext, served: NodeListeners) {
+async fn serve_listeners(local: &NodeContext, routes: &Routes, served: NodeListeners) {
     let stop = CancellationToken::new();
     let _stops = stop.clone().drop_guard();
     let mut servers = Vec::new();
@@ -140,7 +139,7 @@ async fn serve_listeners(local: &NodeContext, served: NodeListeners) {
         servers.push(local.api.serve(listener, stop.clone()).boxed());
     }
     for listener in served.member.peers {
-        let routes = web_routes(local).for_members(&local.observer, (&local.replica, &local.peers));
+        let routes = routes.for_members(&local.observer, (&local.replica, &local.peers));
         servers.push(local.api.serve_peers(listener, routes, stop.clone()).boxed());
     }
     for listener in served.joining {

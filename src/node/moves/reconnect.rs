@@ -10,10 +10,10 @@ use serde::{Deserialize, Serialize};
 
 use super::search::{AnnouncementOutcome, run_announcement_round};
 use crate::context::node::NodeContext;
-use crate::status::reason;
 use kat_proto::endpoint::{Endpoint, Socket};
 use kat_proto::ids::MemberId;
 use kat_server::errors::{Kind, Report};
+use kat_server::member::status::reason;
 
 /// The admin socket route of `kat-agent reconnect`.
 pub const ROUTE: &str = "/reconnect";

@@ -6,8 +6,8 @@ use axum::{Json, Router};
 
 use super::reconnect;
 use super::search::{self, AddressAnnouncement, AnnouncementReply};
-use crate::admin::json_post_route;
 use crate::context::node::NodeContext;
+use kat_ops::admin::json_post_route;
 
 /// The maximum size of an address announcement, in bytes.
 const ANNOUNCEMENT_BYTES_MAX: usize = 8 << 10;

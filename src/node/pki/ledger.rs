@@ -273,6 +273,19 @@ impl CertificateLedger {
         recorded.chain(unrecorded.copied()).max()
     }
 
+    /// Returns the clients whose unexpired certificates are all of a CA that is lost: it is not
+    /// among the `trusted` keys, and no rotation has retired it.
+    pub(crate) fn locked_out_clients(&self, trusted: &[String], now: i64) -> Vec<String> {
+        let is_valid =
+            |it: &&ClientRecord| now < it.expires && !self.is_client_revoked(&it.name, it.issued);
+        let (working, lost): (Vec<_>, Vec<_>) =
+            self.clients.values().filter(is_valid).partition(|it| trusted.contains(&it.authority));
+        let working = BTreeSet::from_iter(working.iter().map(|it| &it.name));
+        let lost = lost.iter().filter(|it| !self.is_ca_retired(&it.authority));
+        let names = lost.map(|it| &it.name).filter(|name| !working.contains(name));
+        BTreeSet::from_iter(names.cloned()).into_iter().collect()
+    }
+
     /// Returns whether the issuer of a certificate has departed without recording it.
     pub(crate) fn is_orphaned(&self, client: &ClientRecord) -> bool {
         client.unconfirmed.as_ref().is_some_and(|(fingerprint, key)| {

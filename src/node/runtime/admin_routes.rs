@@ -7,15 +7,9 @@ use bytes::Bytes;
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
-use crate::access;
-use crate::admin::{ErrorResponse, bind_admin_socket, query_handler_error, symlink_admin_socket};
-use crate::apply;
-use crate::backup;
 use crate::context::node::NodeContext;
-use crate::dashboard;
-use crate::join;
-use crate::moves;
-use crate::status;
+use crate::{access, apply, backup, join, moves, page, status};
+use kat_ops::admin::{ErrorResponse, bind_admin_socket, query_handler_error, symlink_admin_socket};
 use kat_wire::api::{ETCD_VERSION, serve_calls};
 
 fn all_admin_routes() -> Router<NodeContext> {
@@ -26,7 +20,7 @@ fn all_admin_routes() -> Router<NodeContext> {
         .route("/query/{name}", post(handle_query))
         .merge(access::admin_router())
         .merge(backup::routes())
-        .merge(dashboard::admin_router())
+        .merge(page::admin_router())
         .merge(join::routes())
         .merge(status::routes())
 }

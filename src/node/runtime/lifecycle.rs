@@ -18,24 +18,24 @@ use sd_notify::NotifyState;
 use super::fence::{self, FenceClient};
 use super::web_routes::web_routes;
 use super::{clients, standby, systemd, tasks};
+use crate::backup::NodeBackups;
 use crate::context::config_file::ConfigFile;
 use crate::context::location::NodeAddress;
 use crate::context::node::NodeContext;
+use crate::data_dir::machine;
 use crate::data_dir::paths::Paths;
 use crate::data_dir::refusals::{
-    excluded_node_error, removed_node_error, repair_hint, with_repair_hint,
+    check_not_replaced, excluded_node_error, removed_node_error, repair_hint, with_repair_hint,
 };
 use crate::data_dir::remember::non_default_data_dir;
 use crate::data_dir::state_file::{InitStep, NodeRecord, NodeState};
-use crate::data_dir::{lineage, machine};
 use crate::election::{Election, ElectionRole};
-use crate::join::{self, PendingJoin};
+use crate::join::PendingJoin;
 use crate::keys::{self, ClusterKeys};
-use crate::moves::{self};
 use crate::options::{api_options, history_retention, replica_options, store_quota_bytes};
 use crate::pki::{CertificateState, NodeTls};
 use crate::ports::{NodeListeners, Ports};
-use crate::{access, candidates, certificates, retirement, status};
+use crate::{access, candidates, certificates, moves, retirement, status};
 use kat_core::replica::repair::Fault;
 use kat_proto::endpoint::Endpoint;
 use kat_proto::ids::Revision;
@@ -47,7 +47,8 @@ use kat_server::errors::{Failure, Kind, Report, store};
 use kat_server::log;
 use kat_server::member::repair::{Repairs, Sockets};
 use kat_server::member::{
-    Lifecycle, Listeners, Lock, MEMBER, Member, StopReason, UpkeepSettings, limit_memory, transport,
+    Lifecycle, Listeners, Lock, Member, StopReason, UpkeepSettings, limit_memory, promote_self,
+    transport,
 };
 use kat_server::process::{StopSignal, notify, restart, set_repair};
 use kat_state::{EtcdStore, StateStore};
@@ -131,11 +132,11 @@ impl Node {
 
         // A node of a replaced cluster must not open its store: with other old nodes it could
         // take writes beside the new cluster.
-        lineage::check_not_replaced(&paths.data_dir)?;
+        check_not_replaced(&paths.data_dir)?;
 
         let tracker = AddressTracker::new(&config, inputs.last_address);
         // Writes below a pinned directory fail if its path later leads to another directory.
-        let lock = lock.pin(&paths.data_dir.join(MEMBER))?.pin(&paths.pki_dir)?;
+        let lock = lock.pin(&paths.data_dir.member())?.pin(&paths.pki_dir)?;
         let users = LocalUsers::of_process(&inputs.environment);
         let opened = Box::pin(open_member(&config, &paths, &record, ports, users, stop)).await?;
         let Some(opened) = opened else { return Ok(()) };
@@ -160,7 +161,7 @@ impl Node {
         // The revocations and the hooks are in place before the peer port serves its first
         // request.
         access::enforce_stored_ledger(&local);
-        member.connect();
+        member.connect(repairs.room());
         tasks::register_hooks(&local);
         let lifecycle =
             Lifecycle::start((member, repairs), lock, peers, metrics, &web_routes(&local), &upkeep);
@@ -186,7 +187,8 @@ impl Node {
         // The tracker also watches for the addresses that earlier runs have lost.
         let tracker = tracker.awaiting(record.lost_addresses.clone());
         let closer = lifecycle.closer.clone();
-        lifecycle.spawn(moves::follow(local.clone(), tracker, tls, users, served.joining, closer));
+        let served = (served.joining, web_routes(&local));
+        lifecycle.spawn(moves::follow(local.clone(), tracker, tls, users, served, closer));
 
         let state = Arc::clone(&local.state);
         let directories = Arc::clone(&local.paths);
@@ -289,6 +291,8 @@ async fn open_member(
         let setting = settings.repair.min(Repair::Store);
         repairs = Repairs::new(&data_dir, true, Setup { setting, ..setup });
     }
+
+    repairs.room().add_backups(NodeBackups::new(config, paths));
 
     // The rules on certificates also hold while the member is closed for a repair.
     let access = Arc::new(CertificateState::open(&paths.pki_dir, tls.as_ref()));
@@ -452,7 +456,9 @@ impl ServingNode<'_> {
         machine::note_node(&self.paths, &self.record.cluster_name);
 
         if let Some(local) = learner {
-            join::promote_this_node(&local).await;
+            promote_self(&local.replica, &local.peers, &local.observer).await;
+            let node = local.config.node_name.as_str();
+            tracing::info!(event = "node_joined", node, "{node} is a voter");
             self.record.is_promotion_due = false;
         }
 

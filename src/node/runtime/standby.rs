@@ -10,15 +10,14 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use super::fence::FenceClient;
-use crate::admin::{ErrorResponse, bind_admin_socket};
-use crate::data_dir::lineage::mark_cluster_replaced;
 use crate::data_dir::paths::Paths;
 use crate::data_dir::refusals::{cluster_replaced_error, removed_node_error};
 use crate::data_dir::state_file::{NodeRecord, NodeState};
 use crate::retirement::retire_keys_if_removed;
 use kat_core::engine::synced;
+use kat_ops::admin::{ErrorResponse, bind_admin_socket};
 use kat_server::errors::{Kind, Report, disk};
-use kat_server::member::MEMBER;
+use kat_server::member::lineage::{find_replacement, mark_cluster_replaced};
 use kat_server::member::repair::Repairs;
 use kat_wire::api::serve_pages;
 
@@ -64,8 +63,8 @@ pub(super) async fn wait_for_exclusion(
 
     let data_dir = &asker.paths.data_dir;
     loop {
-        if let Some(by) = asker.find_replacing_node(own, &others).await {
-            let member_dir = data_dir.join(MEMBER);
+        if let Some((_, by, _)) = find_replacement(&asker, (own, None), &others).await {
+            let member_dir = data_dir.member();
             // The marker is a file in `member/`, which a damaged node may have lost.
             synced::create_dir_all(&member_dir).map_err(|why| disk("create", &member_dir, &why))?;
             mark_cluster_replaced(data_dir, &by)?;

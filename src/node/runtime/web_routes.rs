@@ -4,16 +4,13 @@
 //! does for its own routes. They are omitted if the listener is reachable from other machines.
 
 use crate::context::node::NodeContext;
-use crate::{access, dashboard, moves, survivors};
+use crate::{access, moves, page};
 use kat_server::member::Routes;
 
 /// Returns the routes that a node adds to its metrics listener and its peer port.
 pub(crate) fn web_routes(local: &NodeContext) -> Routes {
     Routes {
-        local: dashboard::status_page_router(local),
-        peers: moves::peer_router()
-            .merge(access::peer_router())
-            .merge(survivors::peer_router())
-            .with_state(local.clone()),
+        local: page::status_page_router(local),
+        peers: moves::peer_router().merge(access::peer_router()).with_state(local.clone()),
     }
 }

@@ -19,15 +19,15 @@
 use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use rustix::fs::{FallocateFlags, fallocate};
 use rustix::io::Errno;
 
-use crate::context::facts::DiskSpace;
 use kat_core::engine::{Space, pinned, synced};
 use kat_proto::paths::unless_missing;
-use kat_server::member::RESERVE;
+use kat_server::data_dir::{DataDir, DataFile};
+use kat_server::member::status::facts::DiskSpace;
 
 /// The size of the reserve file, in bytes. On a small file system, the reserve is a third of the
 /// file system's size instead.
@@ -39,7 +39,7 @@ const RECOVERY_CHECKS_MIN: u32 = 50;
 
 /// The file system that holds a node's store, and the state of its reserve file.
 pub(super) struct StoreDisk {
-    directory: PathBuf,
+    directory: DataDir,
     /// The size of the reserve file on this file system, in bytes.
     reserve_bytes: u64,
     /// Whether the reserve file can be created; false after an attempt has failed permanently.
@@ -62,13 +62,13 @@ pub(in super::super) fn are_on_one_disk(first: &Path, second: &Path) -> bool {
 }
 
 /// Returns the size of the reserve file, in bytes; 0 if there is none.
-pub(super) fn reserve_file_bytes(data_dir: &Path) -> u64 {
-    fs::metadata(data_dir.join(RESERVE)).map_or(0, |found| found.len())
+pub(super) fn reserve_file_bytes(data_dir: &DataDir) -> u64 {
+    fs::metadata(data_dir.file(DataFile::Reserve)).map_or(0, |found| found.len())
 }
 
 /// Deletes the reserve file if the disk is full, so that a node can start. The caller must ensure
 /// that no node runs in the directory.
-pub(in super::super) fn release_reserve_if_full(data_dir: &Path) {
+pub(in super::super) fn release_reserve_if_full(data_dir: &DataDir) {
     // An error shows again when the store is opened.
     let Ok(mut disk) = StoreDisk::for_data_dir(data_dir) else { return };
     if let Ok((_, available)) = total_and_free_bytes(data_dir)
@@ -79,13 +79,13 @@ pub(in super::super) fn release_reserve_if_full(data_dir: &Path) {
 }
 
 /// Deletes the reserve file, if there is one.
-pub(in super::super) fn remove_reserve_file(data_dir: &Path) -> io::Result<()> {
-    unless_missing(pinned::remove_file(data_dir.join(RESERVE)))
+pub(in super::super) fn remove_reserve_file(data_dir: &DataDir) -> io::Result<()> {
+    unless_missing(pinned::remove_file(data_dir.file(DataFile::Reserve)))
 }
 
 impl StoreDisk {
     /// Returns the disk of a data directory. It counts as short of space if it has no reserve file.
-    pub(super) fn for_data_dir(data_dir: &Path) -> io::Result<StoreDisk> {
+    pub(super) fn for_data_dir(data_dir: &DataDir) -> io::Result<StoreDisk> {
         let (size, _) = total_and_free_bytes(data_dir)?;
         let mut disk = StoreDisk {
             directory: data_dir.to_owned(),
@@ -128,7 +128,7 @@ impl StoreDisk {
     }
 
     fn release_reserve(&mut self) {
-        let path = self.directory.join(RESERVE);
+        let path = self.directory.file(DataFile::Reserve);
         match pinned::remove_file(&path) {
             Ok(()) => {
                 let event = "reserve_released";
@@ -146,7 +146,7 @@ impl StoreDisk {
     /// Creates the reserve file. After a failure it is not tried again, unless the disk has just
     /// filled.
     fn create_reserve(&mut self) {
-        let path = self.directory.join(RESERVE);
+        let path = self.directory.file(DataFile::Reserve);
         let allocate = || {
             let file = pinned::open(&path, |it| it.create(true).truncate(false).mode(0o600))?;
             // Unlike setting the file's length, this allocates blocks.
@@ -193,8 +193,8 @@ mod tests {
     #[test]
     fn a_reserve_takes_blocks_and_is_released_when_the_disk_is_full() {
         let folder = tempfile::tempdir().unwrap();
-        let reserve = folder.path().join(RESERVE);
-        let mut disk = StoreDisk::for_data_dir(folder.path()).unwrap();
+        let reserve = DataDir::new(folder.path()).file(DataFile::Reserve);
+        let mut disk = StoreDisk::for_data_dir(&DataDir::new(folder.path())).unwrap();
         assert!(disk.is_short, "there is no reserve yet");
         fs::write(&reserve, "interrupted").unwrap();
         disk.reserve_bytes = 1 << 20;
@@ -212,14 +212,14 @@ mod tests {
         disk.reserve_bytes = 1 << 20;
         assert!(!disk.measure_and_adjust_reserve(true).unwrap().is_short);
         assert!(disk.has_reserve());
-        remove_reserve_file(folder.path()).unwrap();
-        assert!(!reserve.exists() && remove_reserve_file(folder.path()).is_ok());
+        remove_reserve_file(&DataDir::new(folder.path())).unwrap();
+        assert!(!reserve.exists() && remove_reserve_file(&DataDir::new(folder.path())).is_ok());
     }
 
     #[test]
     fn a_disk_recovers_when_a_little_more_than_its_reserve_is_free() {
         let folder = tempfile::tempdir().unwrap();
-        let mut disk = StoreDisk::for_data_dir(folder.path()).unwrap();
+        let mut disk = StoreDisk::for_data_dir(&DataDir::new(folder.path())).unwrap();
         // This test takes no space.
         disk.can_reserve = false;
         let available = total_and_free_bytes(folder.path()).unwrap().1;

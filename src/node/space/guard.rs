@@ -20,20 +20,17 @@ use tokio::time::{sleep, timeout};
 
 use super::disk::StoreDisk;
 use super::quota;
-use super::room;
-use crate::context::facts::{DiskSpace, NodeFacts};
 use crate::context::node::NodeContext;
 use kat_core::store::{Caller, Request, Sizes};
 use kat_core::tasks::spawn_blocking;
+use kat_ops::status::FULL_DISK_HINT;
 use kat_proto::etcdserverpb::alarm_request::AlarmAction;
 use kat_proto::etcdserverpb::{AlarmRequest, AlarmType};
 use kat_proto::ids::MemberId;
 use kat_proto::units::size;
 use kat_server::member::status::WARNING_PERCENT;
+use kat_server::member::status::facts::{DiskSpace, NodeFacts};
 
-/// The remedy for a disk that is nearly full.
-pub(in super::super) const FULL_DISK_HINT: &str =
-    "remove other files on that disk, such as old logs, enlarge it, or delete keys and compact";
 /// The `NOSPACE` alarm is not cleared while the store uses at least this percentage of its quota.
 const QUOTA_FULL_PERCENT: i64 = 90;
 
@@ -66,7 +63,6 @@ pub(in super::super) async fn monitor_disk_space(local: NodeContext) {
         poll_free_space(disk, &local),
         manage_nospace_alarm(&local),
         quota::maintain_default_quota(&local),
-        room::monitor_snapshot_space(&local),
     );
 }
 

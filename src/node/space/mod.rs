@@ -2,7 +2,7 @@
 //!
 //! - `disk.rs`: the file system that holds the store, and its reserve file.
 //! - `quota.rs`: the default quota, which leaves space for a snapshot.
-//! - `room.rs`: frees space for an incoming snapshot, and computes the largest one that fits.
+//! - `room.rs`: the size of the largest snapshot that fits.
 //! - `guard.rs`: the task that releases the reserve, and raises and clears the alarm.
 //!
 //! The store, not this module, enforces the quota on each write.
@@ -15,6 +15,6 @@ mod room;
 pub(super) use disk::{
     are_on_one_disk, release_reserve_if_full, remove_reserve_file, total_and_free_bytes,
 };
-pub(super) use guard::{FULL_DISK_HINT, monitor_disk_space};
+pub(super) use guard::monitor_disk_space;
 pub(super) use quota::default_quota;
-pub(super) use room::register_snapshot_space_hook;
+pub(super) use room::monitor_snapshot_space;

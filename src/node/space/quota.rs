@@ -4,7 +4,6 @@
 //! the backups are on it.
 
 use std::io;
-use std::path::Path;
 
 use tokio::time::sleep;
 
@@ -12,17 +11,17 @@ use super::disk::{are_on_one_disk, total_and_free_bytes};
 use crate::context::node::NodeContext;
 use kat_core::tasks::spawn_blocking;
 use kat_server::config::Spec;
-use kat_server::member::MEMBER;
+use kat_server::data_dir::DataDir;
 use kat_server::member::quota::{CHECK_EVERY, fits, of_disk as quota, record, recorded};
 
 /// Returns the default quota in bytes, from the size of the data directory's file system;
 /// `u64::MAX` if that size is unknown.
-pub(in super::super) fn default_quota(data_dir: &Path) -> u64 {
+pub(in super::super) fn default_quota(data_dir: &DataDir) -> u64 {
     disk_size(data_dir).map_or(u64::MAX, |size| quota(size, recorded(data_dir)))
 }
 
-fn disk_size(data_dir: &Path) -> io::Result<u64> {
-    let (size, _) = total_and_free_bytes(&data_dir.join(MEMBER))
+fn disk_size(data_dir: &DataDir) -> io::Result<u64> {
+    let (size, _) = total_and_free_bytes(&data_dir.member())
         .or_else(|_missing| total_and_free_bytes(data_dir))?;
     Ok(size)
 }

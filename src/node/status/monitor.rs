@@ -6,13 +6,11 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 use super::own;
-use super::problems;
-use super::setup::ClusterSetup;
-use super::verdict::Verdict;
-use crate::context::facts::Health;
 use crate::context::node::NodeContext;
 use crate::data_dir::refusals::cluster_replaced_error;
+use kat_ops::status::{ClusterSetup, Verdict, judge};
 use kat_server::errors::Report;
+use kat_server::member::status::facts::Health;
 use kat_server::member::status::{Diagnosis, DiagnosisKind};
 
 /// The interval between status checks while the cluster's health is OK.
@@ -44,19 +42,19 @@ pub(super) async fn admin_and_public_status(
     own::cache_service_state(local);
     let mut survey = Box::pin(local.observer.survey()).await;
 
-    let judge = |survey| {
+    let verdict_of = |survey| {
         let name = record.cluster_name.clone();
         let uid = record.uid.clone();
-        let mut verdict = problems::judge(survey, ClusterSetup::Nodes, name, uid);
-        if let Some(by) = local.memory.findings().replaced_by {
+        let mut verdict = judge(survey, ClusterSetup::Nodes, name, uid);
+        if let Some(by) = local.observer.fence.stopped_by() {
             mark_cluster_replaced(&mut verdict, cluster_replaced_error(&by, &local.paths.data_dir));
         }
         verdict
     };
 
-    let whole = judge(survey.clone());
+    let whole = verdict_of(survey.clone());
     survey.hide_names();
-    let public = judge(survey);
+    let public = verdict_of(survey);
     // Every local user can read the summary that systemd shows, so it comes from the public status.
     update_health_gauges(local, &public);
     Ok((whole, public))

@@ -9,15 +9,15 @@ use jiff::Timestamp;
 use tokio::time::timeout;
 
 use super::pending;
-use crate::context::facts::{Health, KatLeader, NodeFacts, Role};
 use crate::context::memory::CLAIM_BACKUP_PATH_HINT;
 use crate::context::node::NodeContext;
-use crate::pki::CertificateLedger;
+use crate::pki::{CertificateLedger, Pki};
 use kat_core::replica::Replica;
 use kat_core::tasks::spawn_blocking;
 use kat_proto::etcdserverpb::{RangeRequest, range_request};
 use kat_server::config::Address;
 use kat_server::errors::Report;
+use kat_server::member::status::facts::{Health, KatLeader, NodeFacts, Role};
 use kat_server::member::status::{DiagnosisKind, Notes, Part, Sentence};
 use kat_server::process::{SERVICE_UNIT, is_of_service, is_unit_enabled, may_block};
 use kat_state::LEADER_ELECTION;
@@ -47,6 +47,17 @@ pub(crate) fn register_node_facts(local: &NodeContext) {
             let values = [Part::member(notes.name()), Part::words(what + &why)];
             let text = Sentence::new("the last backup of {} has failed: {}", values);
             notes.problem(DiagnosisKind::Backup, Health::Degraded, text, fix.replace('\n', "   "));
+        }
+
+        let locked_out = memory.findings().locked_out_clients;
+        if !locked_out.is_empty() {
+            let text = format!(
+                "clients are locked out, because their CA is lost: {}",
+                locked_out.join(", ")
+            );
+            let fix = "give each new files: kat-agent cert issue NAME; or, if it is gone: \
+                       kat-agent cert revoke NAME";
+            notes.private().problem(DiagnosisKind::Certificate, Health::Ok, text, fix);
         }
 
         if memory.findings().is_service_disabled {
@@ -97,7 +108,15 @@ pub(super) fn cache_service_state(local: &NodeContext) {
 /// written to disk, so the thread that carries raft messages must read the cache instead.
 pub(super) fn cache_client_certificates(local: &NodeContext) {
     let issued = newest_client_certificates(&local.access.ledger());
-    local.memory.update(|findings| findings.client_certificates = issued);
+    let pki = may_block(|| Pki::open(&local.paths.pki_dir).and_then(|pki| pki.trusted_cas()));
+    let locked_out = pki.map(|trusted| {
+        let trusted = Vec::from_iter(trusted.into_iter().map(|ca| ca.key));
+        local.access.ledger().locked_out_clients(&trusted, Timestamp::now().as_second())
+    });
+    local.memory.update(|findings| {
+        findings.client_certificates = issued;
+        findings.locked_out_clients = locked_out.unwrap_or_default();
+    });
 }
 
 fn newest_client_certificates(ledger: &CertificateLedger) -> Vec<ClientCertificate> {

@@ -8,11 +8,11 @@ use std::time::Duration;
 use tokio::time::timeout;
 
 use crate::context::config_file::{ConfigFile, PendingConfig};
-use crate::context::facts::Health;
 use crate::context::node::NodeContext;
 use kat_core::tasks::spawn_blocking;
 use kat_server::config::{ChangeTiming, differences};
 use kat_server::errors::quoted;
+use kat_server::member::status::facts::Health;
 use kat_server::member::status::{DiagnosisKind, Notes, Part, Sentence};
 
 /// How long a status waits for the configuration file, before it shows the previous result.

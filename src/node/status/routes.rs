@@ -6,11 +6,11 @@ use axum::extract::State;
 use axum::routing::get;
 use serde_json::json;
 
-use super::verdict::Verdict;
-use super::{fix, monitor};
-use crate::admin::ErrorResponse;
+use super::monitor;
 use crate::context::node::NodeContext;
 use crate::pki::Pki;
+use kat_ops::admin::ErrorResponse;
+use kat_ops::status::{Verdict, direct_fixes};
 use kat_server::errors::Report;
 use kat_wire::api::PUBLIC_STATUS_QUERY;
 
@@ -44,7 +44,7 @@ async fn serve_admin_status(
 pub(crate) async fn page_status(local: &NodeContext, may_name: bool) -> Result<Verdict, Report> {
     let (whole, public) = monitor::admin_and_public_status(local).await?;
     let mut verdict = if may_name { whole } else { public };
-    fix::direct(&mut verdict, &[], &|all| etcdctl_env_vars(local, all));
+    direct_fixes(&mut verdict, &[], &|all| etcdctl_env_vars(local, all));
     Ok(verdict)
 }
 

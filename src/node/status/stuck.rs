@@ -1,9 +1,9 @@
 //! Finds the voters that cannot be part of a quorum, for the safety checks of membership changes.
 
 use super::monitor::compute_cluster_status;
-use crate::context::facts::Fault;
 use crate::context::node::NodeContext;
 use kat_server::member::status::Row;
+use kat_server::member::status::facts::Fault;
 
 /// Returns the hex ids of the members that are down, behind or partitioned in two consecutive
 /// status checks. A check without a quorum is ignored, because no voter replicates then; `None` if

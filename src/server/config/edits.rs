@@ -55,11 +55,8 @@ impl Baseline {
 
     /// Returns the file without its unedited cluster fields. `cluster` replaces an unedited name.
     pub fn edits(&self, file: &DesiredFields, cluster: &str) -> DesiredFields {
-        let mut edits = file.clone();
+        let mut edits = file.in_cluster(cluster);
         edits.fields.retain(|path, value| self.0.get(path) != Some(value));
-        if file.cluster == PACKAGED_NAME {
-            cluster.clone_into(&mut edits.cluster);
-        }
         edits
     }
 
@@ -79,6 +76,12 @@ impl DesiredFields {
         inputs.remembered_node_name = Some(node.node_name.clone());
         let text = ConfigText::find_and_read(inputs.config.as_ref(), &inputs.environment)?;
         Ok(merge_config(&inputs, text.as_ref())?.wanted())
+    }
+
+    /// Returns the file with `cluster` in place of the package's name, which a join leaves there.
+    pub fn in_cluster(&self, cluster: &str) -> DesiredFields {
+        let name = if self.cluster == PACKAGED_NAME { cluster } else { &self.cluster };
+        DesiredFields { cluster: name.to_owned(), ..self.clone() }
     }
 
     /// Returns the stored values of the fields that have another value in this file.

@@ -4,21 +4,20 @@
 //! has done its work, until a start without the flag. The file also protects members that are down,
 //! as after a power cut. Releases up to 0.6.0 wrote no such file, so a running quorum counts too.
 
-use std::path::Path;
 use std::time::Duration;
 
 use futures::future::join_all;
 
 use super::settings::Settings;
+use crate::data_dir::{MemberDir, MemberFile};
 use crate::errors::{Report, disk};
-use crate::member::{MEMBER, open_blocking, read_members};
+use crate::member::{open_blocking, read_members};
 use kat_core::engine::synced;
 use kat_proto::etcdserverpb::Member;
 use kat_proto::ids::{ClusterId, MemberId};
 use kat_upkeep::{Network as _, PeerIdentity};
 use kat_wire::api::Transport;
 
-const SPENT_FLAG_FILE: &str = "force-flag-spent";
 const IDENTIFY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Decides whether this start applies `--force-new-cluster`. The caller holds the lock of the data
@@ -47,9 +46,9 @@ pub(super) async fn must_force(settings: &Settings, transport: &Transport, has_d
 
 /// Returns whether `--force-new-cluster` would remove members that have joined since it was set.
 async fn is_force_flag_forgotten(settings: &Settings, transport: &Transport) -> bool {
-    let member_dir = settings.data_dir.join(MEMBER);
+    let member_dir = settings.data_dir.member();
     // The file records that the flag has already done its work at an earlier start.
-    let is_spent = member_dir.join(SPENT_FLAG_FILE).exists();
+    let is_spent = member_dir.file(MemberFile::SpentForceFlag).exists();
     let options = settings.replica.clone();
     let read = open_blocking(move || read_members(&member_dir, &options)).await;
     let Ok((identity, members)) = read else { return is_spent };
@@ -86,8 +85,8 @@ async fn is_force_flag_forgotten(settings: &Settings, transport: &Transport) -> 
 }
 
 /// Records whether `--force-new-cluster` is set, and has no more work to do.
-pub fn record_spent_force_flag(data_dir: &Path, is_spent: bool) -> Result<(), Report> {
-    let path = data_dir.join(MEMBER).join(SPENT_FLAG_FILE);
+pub fn record_spent_force_flag(member_dir: &MemberDir, is_spent: bool) -> Result<(), Report> {
+    let path = member_dir.file(MemberFile::SpentForceFlag);
     if path.exists() == is_spent {
         return Ok(());
     }

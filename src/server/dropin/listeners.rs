@@ -107,23 +107,27 @@ fn bind_error(kind: &str, address: &ListenAddress, why: &io::Error) -> Report {
     Report { exit: 1, ..report.because(format!("listen {network} {address}: bind: {why}")) }
 }
 
-/// Logs etcd's "ready to serve client requests" lines for each listener. Scripts that start an etcd
-/// wait for these lines.
-pub(super) fn log_ready_to_serve(clients: &[Listener]) {
-    for listener in clients {
-        let address = listener.place();
-        let traffic = match listener.config().protocols {
+/// Returns a function that logs etcd's "ready to serve client requests" lines for each listener.
+/// Scripts that start an etcd wait for these lines.
+pub(super) fn ready_lines(clients: &[Listener]) -> impl FnOnce() + use<> {
+    let clients = Vec::from_iter(clients.iter().map(|it| (it.place(), it.config().clone())));
+    move || log_ready_to_serve(&clients)
+}
+
+pub(crate) fn log_ready_to_serve(clients: &[(String, ListenerConfig)]) {
+    for (address, config) in clients {
+        let traffic = match config.protocols {
             Protocols::All => "grpc+http",
             Protocols::Grpc => "grpc",
             Protocols::Http => "http",
         };
 
         tracing::info!("ready to serve client requests");
-        if listener.config().accepts_plain {
+        if config.accepts_plain {
             let text = "serving client traffic insecurely; this is strongly discouraged!";
             tracing::info!(traffic, address, "{text}");
         }
-        if listener.config().tls.is_some() {
+        if config.tls.is_some() {
             tracing::info!(traffic, address, "serving client traffic securely");
         }
     }

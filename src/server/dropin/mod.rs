@@ -9,7 +9,8 @@
 //!        parse.rs       file.rs           settings.rs  serve.rs
 //! ```
 //!
-//! - `open.rs` opens the member for `serve.rs`, and `root_password.rs` enables authentication.
+//! - `open.rs` opens the member for `serve.rs`, and `clients.rs` makes it ready for clients.
+//!   `root_password.rs` enables authentication.
 //! - `bootstrap.rs` bootstraps or joins a cluster; `discovery.rs` discovers the initial members
 //!   through another etcd, and `srv.rs` in the records that `dns.rs` looks up.
 //!   `lost.rs` distinguishes a new member from one that has lost its directory.
@@ -31,6 +32,7 @@
 
 mod advertise;
 mod bootstrap;
+mod clients;
 mod discovery;
 mod dns;
 mod file;

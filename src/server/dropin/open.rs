@@ -11,13 +11,14 @@ use super::pod::start as pod;
 use super::restored::await_first_host;
 use super::settings::Settings;
 use crate::config::Repair;
+use crate::data_dir::{DataDir, marker, member_exists, pin_existing_directories, refuse_node};
 use crate::errors::{Kind, Report, disk};
 use crate::member::archive::old_archive;
+use crate::member::lineage::read_replacing_member;
 use crate::member::repair::{Repairs, Sockets};
 use crate::member::{
-    Lock, MEMBER, Member, Origin, create, etcd_limits, marker, member_exists, open_blocking,
-    pin_existing_directories, refuse_beside_migrated_member, refuse_node, refuse_orphaned_wal,
-    refuse_unfinished_recovery, transport,
+    Lock, Member, Origin, create, etcd_limits, open_blocking, refuse_beside_migrated_member,
+    refuse_orphaned_wal, refuse_unfinished_recovery, transport,
 };
 use crate::migration::{self, TakeoverPlan};
 use kat_core::engine::synced;
@@ -61,7 +62,7 @@ async fn prepare_and_open_member(
 ) -> Result<OpenedMember, Report> {
     let data_dir = &settings.data_dir;
     // A takeover is planned before the lock is taken.
-    let _pins = pin_existing_directories(&[data_dir, &data_dir.join(MEMBER)])?;
+    let _pins = pin_existing_directories(&[data_dir, &data_dir.member()])?;
     check_foreign_files(settings).await?;
 
     let tls = settings.tls.peer.load_peer_tls(data_dir, &settings.urls.listen_peers)?;
@@ -154,6 +155,9 @@ async fn open_locked_member(
     let LockedStart { peers, lock, origin, takeover } = start;
     let data_dir = &settings.data_dir;
     refuse_unfinished_recovery(data_dir)?;
+    if let Some(by) = read_replacing_member(data_dir)? {
+        return Err(replaced_error(&by));
+    }
 
     // Only now, under the lock, is it certain whether the directory has a member.
     let was_initialized = member_exists(data_dir)?;
@@ -178,8 +182,21 @@ async fn open_locked_member(
 
     let open = move || open_existing_member(&member_settings, &member_transport);
     let member = repairs.open(Sockets { peers: &peers, ..sockets }, transport, open).await?;
-    record_spent_force_flag(data_dir, is_flag_spent)?;
+    record_spent_force_flag(&data_dir.member(), is_flag_spent)?;
     Ok(OpenedMember { lock, member, peers, was_initialized, is_forced })
+}
+
+/// Returns the error for a member whose cluster was replaced on the member `by`.
+pub(super) fn replaced_error(by: &str) -> Report {
+    let what = format!("the cluster of this member was replaced: {by} was recovered or restored");
+    let fix = format!(
+        "kat-agent recover --dry-run   prints the command with which it joins {by}\n\
+         or run the line with --restore-id, if a restore on {by} has printed one\n\
+         do the same on the other hosts of the old cluster\n\
+         if {by} was recovered or restored by mistake, stop it first"
+    );
+    let why = "this member never votes again, or two clusters could take writes; its data is kept";
+    Kind::REPLACED.report(what, fix).because(why)
 }
 
 /// Refuses a node's directory. Sets the member aside if a restored directory was copied over it, so
@@ -238,7 +255,7 @@ fn open_existing_member(settings: &Settings, transport: &Transport) -> Result<Me
     let api = settings.api.clone();
     let member = Member::open(data_dir, &settings.replica, api, transport.clone())?;
     if let Some(wal_dir) = wal_dir(settings) {
-        marker::ensure_wal_placeholder(&data_dir.join(MEMBER), wal_dir);
+        marker::ensure_wal_placeholder(&data_dir.member(), wal_dir);
     }
     if member.replica().reader().is_compatible() {
         migration::record_wal_dir(data_dir, wal_dir(settings))?;
@@ -256,7 +273,7 @@ async fn bind_peers_and_lock(
 
 async fn create_and_lock_dir(settings: &Settings) -> Result<Lock, Report> {
     make_data_dir(&settings.data_dir)?;
-    Lock::wait_and_acquire(&settings.data_dir).await?.pin(&settings.data_dir.join(MEMBER))
+    Lock::wait_and_acquire(&settings.data_dir).await?.pin(&settings.data_dir.member())
 }
 
 /// Plans the takeover of stock etcd's data directory, after checking the directory and the cluster.
@@ -308,7 +325,7 @@ pub(super) fn wal_dir(settings: &Settings) -> Option<&Path> {
 }
 
 /// Creates the data directory. An existing one keeps its mode, as with etcd.
-fn make_data_dir(data_dir: &Path) -> Result<(), Report> {
+fn make_data_dir(data_dir: &DataDir) -> Result<(), Report> {
     synced::create_dir_all(data_dir).map_err(|why| disk("create", data_dir, &why))?;
     let metadata = fs::metadata(data_dir).map_err(|why| disk("read", data_dir, &why))?;
     let mode = metadata.permissions().mode() & 0o7777;

@@ -3,9 +3,10 @@
 
 use super::bootstrap::{BootstrapSettings, initial_cluster_urls};
 use super::settings::Settings;
+use crate::data_dir::is_mount_point;
 use crate::errors::Report;
 use crate::member::repair::Repairs;
-use crate::member::{Lock, MEMBER, Member, is_mount_point};
+use crate::member::{Lock, Member};
 use kat_upkeep::{readmission, scale};
 
 /// Returns whether a member that has learned of its removal at its start may join as a new member.
@@ -23,7 +24,7 @@ pub(super) async fn may_join_again(settings: &Settings, member: &Member) -> bool
     };
     let old = member.replica().identity();
     let new = origin.identity.member;
-    let member_dir = settings.data_dir.join(MEMBER);
+    let member_dir = settings.data_dir.member();
     let confirmed = if origin.identity.cluster != old.cluster {
         Err("--initial-cluster names the members of another cluster")
     } else if settings.replica.force_new_cluster {

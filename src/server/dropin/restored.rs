@@ -6,28 +6,26 @@
 //! is the first host, or has passed this check itself.
 
 use std::fs;
-use std::path::Path;
 use std::time::Duration;
 
 use tokio::time::sleep;
 
 use super::forced::identify_members;
 use super::settings::Settings;
+use crate::data_dir::{MemberDir, MemberFile};
 use crate::errors::{Kind, Report, disk};
-use crate::member::{Lock, MEMBER, open_blocking, read_members};
+use crate::member::{Lock, open_blocking, read_members};
 use kat_core::engine::synced;
 use kat_proto::ids::MemberId;
 use kat_upkeep::PeerIdentity;
 use kat_wire::api::Transport;
 
-/// The file in `member/` that names the first host, until a restored peer has responded.
-const FIRST_HOST_FILE: &str = "awaits-first-host";
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Records that the member in `data_dir` has followed the restore of the member `first`.
+/// Records that a member has followed the restore of the member `first`.
 /// The caller then moves the file into place with the rest of the member, and syncs its name.
-pub fn record_first_host(data_dir: &Path, first: &str) -> Result<(), Report> {
-    let path = data_dir.join(MEMBER).join(FIRST_HOST_FILE);
+pub fn record_first_host(member_dir: &MemberDir, first: &str) -> Result<(), Report> {
+    let path = member_dir.file(MemberFile::FirstHost);
     let written = synced::write(&path, first.as_bytes(), 0o600);
     written.map_err(|why| disk("write", &path, &why))
 }
@@ -49,8 +47,8 @@ pub(super) async fn await_first_host(
     settings: &Settings,
     transport: &Transport,
 ) -> Result<(), Report> {
-    let member_dir = settings.data_dir.join(MEMBER);
-    let marker = member_dir.join(FIRST_HOST_FILE);
+    let member_dir = settings.data_dir.member();
+    let marker = member_dir.file(MemberFile::FirstHost);
     // The marker holds the name of the host that began the restore.
     let first = match fs::read(&marker) {
         Ok(name) => String::from_utf8_lossy(&name).into_owned(),

@@ -1,34 +1,36 @@
 //! Runs the drop-in: binds its ports, opens its member, serves clients, and exits like etcd.
 
 use std::convert::Infallible;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt as _;
 use sd_notify::NotifyState;
-use tokio::time::{Instant, timeout};
+use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use super::bootstrap::initial_cluster_urls;
-use super::listeners::{ClientListeners, bind_client_listeners, log_ready_to_serve};
+use super::clients::serve_clients;
+use super::listeners::{ClientListeners, bind_client_listeners};
 use super::messages::{log_fatal_error, log_flag_notes, log_member_removal, log_shutdown};
-use super::open::{OpenedMember, open_or_create_member, wal_dir};
+use super::open::{OpenedMember, open_or_create_member, replaced_error, wal_dir};
 use super::settings::Settings;
 use super::{readmission, root_password};
 use crate::config::Repair;
+use crate::data_dir::{Kept, MemberFile, member_exists};
 use crate::errors::{Kind, Report};
 use crate::member::repair::{Repairs, Sockets};
-use crate::member::status::{DiagnosisKind, Health, Part, Sentence, UNTIL_FINISHED};
+use crate::member::status::{DiagnosisKind, Health, Part, Sentence};
 use crate::member::{
-    Lifecycle, Member, RevisionChoice, Routes, StopReason, UpkeepSettings, check_at_start,
-    check_store_dir, limit_memory, member_exists, quota, raise_revision, watch_health,
+    Lifecycle, Member, RevisionChoice, Routes, StopReason, UpkeepSettings, check_store_dir,
+    limit_memory, promote_self, quota, raise_revision, watch_health,
 };
 use crate::migration;
 use crate::process::{SecondSignal, StopSignal, notify, restart};
+use kat_core::engine::pinned;
 use kat_core::replica::Identity;
-use kat_upkeep::old_cluster::is_called;
 use kat_upkeep::repair::Setup;
-use kat_upkeep::{BootstrapFacts, FIRST_PODS, scale};
-use kat_wire::api::Listener;
+use kat_upkeep::{BootstrapFacts, FIRST_PODS};
 
 /// How long a stopping leader waits for the raft leadership transfer.
 const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_millis(500);
@@ -165,7 +167,7 @@ pub(crate) async fn run_member(
 
     // With the initial corruption check, `serve_clients` connects the member after the check.
     if !(settings.checks_at_start && was_initialized) {
-        member.connect();
+        member.connect(repairs.room());
     }
 
     // A pod cannot run `kat-agent recover`. Other forced members keep their revision, as in etcd.
@@ -192,14 +194,14 @@ pub(crate) async fn run_member(
     };
 
     // The member runs until the first branch ends. If several are ready, the earlier one wins.
-    let replica = member.replica();
-    let peers = member.peers();
+    let (replica, peers) = (member.replica(), member.peers());
     let data_dir = &settings.data_dir;
     let outcome = tokio::select! {
         biased;
         end = lifecycle.ended() => outcome_of_stop(end),
         Err(failed) = serve => Err(failed),
         report = member.await_history_divergence() => Err(report),
+        report = Box::pin(member.observer().fence.run(peers, replaced_error)) => Err(report),
         report = migration::supervise_migration(replica, peers, data_dir, wal_dir(settings)) => {
             Err(report)
         }
@@ -280,7 +282,19 @@ fn spawn_background_tasks(settings: &Settings, lifecycle: &Lifecycle) {
     }
     if let Some(wal_dir) = wal_dir(settings) {
         let observer = lifecycle.member.observer();
-        observer.add_set_aside(&wal_dir.join("*.imported"), UNTIL_FINISHED);
+        observer.add_kept_files(Kept::Imported, wal_dir);
+    }
+
+    let marker = settings.data_dir.member().file(MemberFile::PromotionDue);
+    if marker.exists() {
+        let (replica, peers) = (replica.clone(), transport.clone());
+        let observer = Arc::clone(lifecycle.member.observer());
+        lifecycle.spawn(async move {
+            promote_self(&replica, &peers, &observer).await;
+            tracing::info!(event = "member_joined", "this member is a voter");
+            // If the file comes back after a power cut, the next start finds the member promoted.
+            pinned::remove_file(marker).ok();
+        });
     }
 
     let urls = initial_cluster_urls(&settings.flags);
@@ -306,92 +320,6 @@ async fn shut_down_member(settings: &Settings, lifecycle: Lifecycle, flush_withi
     log_shutdown(settings, "closed etcd server");
 }
 
-/// Publishes the member's name and client URLs through raft, and then serves clients.
-async fn serve_clients(
-    settings: &Settings,
-    lifecycle: &Lifecycle,
-    listeners: Vec<Listener>,
-    password: Option<String>,
-    was_initialized: bool,
-) -> Result<(), Report> {
-    let member = &lifecycle.member;
-    let began = Instant::now();
-    if settings.checks_at_start && was_initialized {
-        let host = &**lifecycle.repairs.host();
-        check_at_start(host, member.replica(), member.peers()).await.map_err(|why| {
-            let fix = "find out which member is wrong: etcdctl endpoint hashkv --cluster. If a \
-                       quorum of the others agrees, remove this member, and add it again with a \
-                       new data directory; keep the old one";
-            Kind::STORE.report("the store differs from that of other members", fix).because(why)
-        })?;
-        // Connect only after the check: a member with a damaged store must neither vote nor lead.
-        member.connect();
-    }
-
-    member.publish(&settings.name, &settings.urls.advertise_clients).await?;
-    member.ensure_peer_urls(&settings.urls.advertise_peers).await?;
-
-    if let Some(pod) = &settings.pod {
-        if was_initialized {
-            scale::check_start(&pod.set, member.peers(), member.replica()).await?;
-        }
-        // The pod is ready from here on, so its clients wait instead of reaching the standby.
-        lifecycle.repairs.on_serving_clients();
-    }
-
-    // `is_called` is true if a cluster that had this member earlier has sent it a request.
-    if !was_initialized && is_called(member.peers(), member.replica(), began.elapsed()).await {
-        // The member is being stopped.
-        return std::future::pending().await;
-    }
-
-    if let Some(password) = password {
-        root_password::apply_root_password(member, &password).await?;
-    }
-    maybe_defragment(settings, member).await;
-
-    log_member_published(settings, member);
-    // A script connects as soon as it sees the ready line, and must not reach the standby server.
-    lifecycle.repairs.on_serving_clients();
-    log_ready_to_serve(&listeners);
-    lifecycle.serve_clients(listeners);
-    Ok(())
-}
-
-/// Defragments the store before it serves, if at least `--bootstrap-defrag-threshold-megabytes` are
-/// unused.
-async fn maybe_defragment(settings: &Settings, member: &Member) {
-    let threshold = settings.flags.integer_value("bootstrap-defrag-threshold-megabytes") << 20;
-    if threshold == 0 {
-        return;
-    }
-
-    let sizes = member.replica().reader().sizes();
-    if sizes.total - sizes.in_use >= threshold && member.replica().defragment().await {
-        return;
-    }
-
-    tracing::info!(
-        "current-db-size-bytes" = sizes.total,
-        "current-db-size-in-use-bytes" = sizes.in_use,
-        "bootstrap-defrag-threshold-bytes" = threshold,
-        "Skipping defragmentation"
-    );
-}
-
 fn exit_by_stop_signal(stop: &StopSignal) -> ProcessExit {
     ProcessExit::Signal(stop.signal().unwrap_or(signal_hook::consts::SIGTERM))
-}
-
-fn log_member_published(settings: &Settings, member: &Member) {
-    let id = member.id().to_string();
-    let name = settings.name.as_str();
-    let cluster = member.replica().identity().cluster.to_string();
-    let urls = settings.urls.advertise_clients.join(",");
-    tracing::info!(
-        "local-member-id" = id,
-        "local-member-attributes" = format!("{{Name:{name} ClientURLs:[{urls}]}}"),
-        "cluster-id" = cluster,
-        "published local member to cluster through raft"
-    );
 }

@@ -3,7 +3,6 @@
 //! All flags are checked here, before anything is written to disk.
 
 use std::net::IpAddr;
-use std::path::PathBuf;
 use std::time::Duration;
 
 use super::advertise::{advertised_urls, await_peer_dns_names, reject_empty_hosts};
@@ -16,9 +15,8 @@ use super::tls::TlsSettings;
 use super::tokens;
 use super::url::{ListenUrl, split_urls};
 use crate::config::MemberSettings;
-use crate::member::{
-    CheckIntervals, HistoryRetention, UpkeepSettings, lease_ttl_min, member_exists,
-};
+use crate::data_dir::{DataDir, member_exists};
+use crate::member::{CheckIntervals, HistoryRetention, UpkeepSettings, lease_ttl_min};
 use kat_core::replica::{self, Timings};
 use kat_core::store;
 use kat_proto::endpoint::Endpoint;
@@ -34,7 +32,7 @@ const ELECTION_TIMEOUT_MILLIS_MAX: i64 = 50_000;
 #[derive(Clone, Debug)]
 pub struct Settings {
     pub(super) name: String,
-    pub(super) data_dir: PathBuf,
+    pub(super) data_dir: DataDir,
     /// The bootstrap flags. `None` for a pod of a StatefulSet, and for a member with data, unless
     /// they are valid flags for a join (`readmission.rs`).
     pub(super) bootstrap: Option<BootstrapSettings>,
@@ -176,10 +174,10 @@ impl MemberUrls {
     }
 }
 
-pub(super) fn data_dir(flags: &Flags) -> PathBuf {
+pub(super) fn data_dir(flags: &Flags) -> DataDir {
     match flags.string_value("data-dir") {
-        "" => format!("{}.etcd", flags.string_value("name")).into(),
-        given => PathBuf::from(given),
+        "" => DataDir::new(format!("{}.etcd", flags.string_value("name"))),
+        given => DataDir::new(given),
     }
 }
 
@@ -392,6 +390,8 @@ fn flag_as_usize(flags: &Flags, name: &str) -> usize {
 
 #[cfg(test)]
 mod tests {
+    use std::path::PathBuf;
+
     use super::*;
 
     fn settings(arguments: &[&str]) -> Result<Settings, FlagError> {
@@ -407,7 +407,7 @@ mod tests {
     fn without_flags_the_defaults_are_those_of_etcd() {
         let settings = settings(&[]).unwrap();
         assert_eq!(settings.name, "default");
-        assert_eq!(settings.data_dir, PathBuf::from("default.etcd"));
+        assert_eq!(settings.data_dir, DataDir::new(PathBuf::from("default.etcd")));
         assert_eq!(settings.urls.advertise_peers, ["http://localhost:2380"]);
         assert_eq!(settings.urls.listen_clients[0].address.to_string(), "127.0.0.1:2379");
         assert_eq!(settings.urls.listen_peers[0].address.to_string(), "127.0.0.1:2380");

@@ -1,13 +1,13 @@
 //! [`TlsSettings`]: the flags for TLS, and the certificates that they name.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use super::flag_error::FlagError;
 use super::parse::Flags;
 use super::self_signed::{self, CertAndKeyPaths, CertificateSpec};
 use super::url::ListenUrl;
+use crate::data_dir::{DataDir, DataFile};
 use crate::errors::{Kind, Report};
-use crate::member::SELF_SIGNED;
 use kat_wire::api::{ClientTls, Tls, TlsOptions, TlsVersion};
 
 /// The TLS settings of the client listeners and of the peer listeners.
@@ -136,7 +136,7 @@ impl ListenerTlsSettings {
     /// uses TLS.
     pub(super) fn load_server_tls(
         &self,
-        data_dir: &Path,
+        data_dir: &DataDir,
         urls: &[ListenUrl],
     ) -> Result<Option<Tls>, Report> {
         let options = self.prepare_tls_options(data_dir, urls)?;
@@ -147,7 +147,7 @@ impl ListenerTlsSettings {
     /// connect to peers with TLS although it listens without TLS.
     pub(super) fn load_peer_tls(
         &self,
-        data_dir: &Path,
+        data_dir: &DataDir,
         urls: &[ListenUrl],
     ) -> Result<PeerTls, Report> {
         let options = self.prepare_tls_options(data_dir, urls)?;
@@ -174,7 +174,7 @@ impl ListenerTlsSettings {
     /// TLS and no given certificate, generates a self-signed certificate.
     fn prepare_tls_options(
         &self,
-        data_dir: &Path,
+        data_dir: &DataDir,
         urls: &[ListenUrl],
     ) -> Result<Option<TlsOptions>, Report> {
         let mut options = self.options.clone();
@@ -240,7 +240,7 @@ impl ListenerTlsSettings {
     /// done so. Returns the paths of the certificate and its key.
     fn ensure_self_signed_certificate(
         &self,
-        data_dir: &Path,
+        data_dir: &DataDir,
         urls: &[ListenUrl],
     ) -> Result<CertAndKeyPaths, Report> {
         let purpose = CertificateSpec {
@@ -248,7 +248,7 @@ impl ListenerTlsSettings {
             years: self.years,
             is_for_clients: self.name == "peer",
         };
-        let directory = data_dir.join(SELF_SIGNED).join(self.name);
+        let directory = data_dir.file(DataFile::SelfSigned).join(self.name);
         self_signed::find_or_create_certificate(&directory, &purpose).map_err(|why| {
             let what = format!("failed to get {} self-signed certs", self.name);
             let report = Kind::STORE.report(what, "check the data directory");
@@ -268,6 +268,8 @@ fn parse_allowed_names(flags: &Flags, flag: &str) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
+    use std::path::Path;
+
     use super::*;
 
     fn tls(arguments: &[&str]) -> Result<TlsSettings, FlagError> {
@@ -320,7 +322,7 @@ mod tests {
             tls(arguments)
                 .unwrap()
                 .client
-                .load_server_tls(Path::new("nowhere"), &url)
+                .load_server_tls(&DataDir::new(Path::new("nowhere")), &url)
                 .unwrap_err()
                 .what
         };

@@ -11,6 +11,7 @@ use super::closing::DataDirReservation;
 use super::server::Server;
 use super::settings::{Archive, UnvalidatedMemberSettings};
 use crate::config::{Repair, STATEFULSET_VARIABLE};
+use crate::data_dir::DataDir;
 use crate::dropin::{Flags, Settings};
 use crate::errors::{Failure, Report};
 
@@ -191,7 +192,7 @@ impl Builder {
     /// Fails if an option is invalid, a port is in use, the data directory is damaged or in use, or
     /// the cluster refuses the member.
     pub async fn start(self) -> Result<Server, Failure> {
-        let data_dir = PathBuf::from(self.flags.get("data-dir").cloned().unwrap_or_default());
+        let data_dir = DataDir::new(self.flags.get("data-dir").cloned().unwrap_or_default());
         let settings = self.into_settings()?;
         Server::start(settings, DataDirReservation::reserve(&data_dir).await?).await
     }

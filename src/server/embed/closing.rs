@@ -5,7 +5,6 @@
 //! member's handle.
 
 use std::fs::{self, File, TryLockError};
-use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak, mpsc};
 use std::time::Duration;
 
@@ -13,8 +12,9 @@ use parking_lot::Mutex;
 use tokio::time::{interval, timeout};
 use tokio_util::sync::CancellationToken;
 
+use crate::data_dir::DataDir;
 use crate::errors::{Kind, Report};
-use crate::member::{Lock, MEMBER};
+use crate::member::Lock;
 use kat_core::engine::{Damage, engine_failure};
 use kat_core::replica::Replica;
 use kat_core::tasks::spawn_blocking;
@@ -33,7 +33,7 @@ static DATA_DIR_RESERVATIONS: Mutex<Vec<Weak<DataDirReservation>>> = Mutex::new(
 /// A reservation of a data directory by an embedded member of this process. The member's task holds
 /// the reservation.
 pub(super) struct DataDirReservation {
-    data_dir: PathBuf,
+    data_dir: DataDir,
     /// Cancelled when the host program has dropped or stopped the member's handle.
     pub(super) dropped: CancellationToken,
     /// Cancelled to make the member stop.
@@ -45,7 +45,7 @@ pub(super) struct DataDirReservation {
 impl DataDirReservation {
     /// Reserves a data directory. First stops any dropped member that still uses the directory, and
     /// waits until its storage engines are closed.
-    pub(super) async fn reserve(data_dir: &Path) -> Result<Arc<DataDirReservation>, Report> {
+    pub(super) async fn reserve(data_dir: &DataDir) -> Result<Arc<DataDirReservation>, Report> {
         let real = data_dir.canonicalize().ok();
         let has_left = || {
             let claims =
@@ -90,8 +90,8 @@ impl DataDirReservation {
 }
 
 /// Returns whether a storage engine of the member is open. Each engine locks its own directory.
-fn has_open_engine(data_dir: &Path) -> bool {
-    let entries = fs::read_dir(data_dir.join(MEMBER)).into_iter().flatten().flatten();
+fn has_open_engine(data_dir: &DataDir) -> bool {
+    let entries = fs::read_dir(data_dir.member()).into_iter().flatten().flatten();
     let directories = entries.map(|entry| entry.path()).filter(|path| path.is_dir());
     let mut opened = directories.filter_map(|path| File::open(path).ok());
     opened.any(|directory| matches!(directory.try_lock_shared(), Err(TryLockError::WouldBlock)))

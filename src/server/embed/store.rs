@@ -1,7 +1,7 @@
 //! [`Store`]: a single member inside another program, which needs no port.
 
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,13 +14,13 @@ use tonic::transport::Channel;
 
 use super::closing::{DataDirReservation, close_engines, task_ended_error};
 use super::settings::{Archive, UnvalidatedMemberSettings};
+use crate::data_dir::{DataDir, make_private, member_exists, refuse_node};
 use crate::errors::{Failure, Kind, Report, disk};
 use crate::member::archive::old_archive;
 use crate::member::repair::Repairs;
 use crate::member::{
     HistoryRetention, Lifecycle, Lock, Member, Origin, Routes, UpkeepSettings, check_store_dir,
-    create, lease_ttl_min, limit_memory, make_private, member_exists, refuse_node, replica_options,
-    transport,
+    create, lease_ttl_min, limit_memory, replica_options, transport,
 };
 use crate::process::crash_report;
 use kat_core::tasks::{boxed, spawn_blocking};
@@ -104,7 +104,7 @@ pub async fn temporary() -> Result<Store, Failure> {
 #[derive(Clone, Debug)]
 #[must_use = "a builder starts nothing before `start`"]
 pub struct StoreBuilder {
-    data_dir: PathBuf,
+    data_dir: DataDir,
     options: Options,
     given: UnvalidatedMemberSettings,
 }
@@ -232,9 +232,9 @@ async fn start_member(builder: StoreBuilder) -> Result<(Lifecycle, Option<Socket
 
     let history = options.keep_history.map_or(HistoryRetention::All, HistoryRetention::Period);
     let upkeep = UpkeepSettings::new(history, &data_dir, settings);
-    member.connect();
     // `false` says that the member does not own the process.
     let repairs = Repairs::new(&data_dir, false, Setup { setting: Repair::Off, ..<_>::default() });
+    member.connect(repairs.room());
     // The only member needs no listeners for peers, and has none for metrics.
     let lifecycle =
         Lifecycle::start((member, repairs), lock, vec![], vec![], &Routes::default(), &upkeep);
@@ -255,7 +255,7 @@ async fn bind_client_listener(address: SocketAddr) -> Result<(Listener, SocketAd
     Ok((listener.into(), bound))
 }
 
-fn open_single_member(data_dir: &Path, name: &str, quota_bytes: i64) -> Result<Member, Report> {
+fn open_single_member(data_dir: &DataDir, name: &str, quota_bytes: i64) -> Result<Member, Report> {
     if !member_exists(data_dir)? {
         // The same cluster id as that of a stock etcd with default flags.
         let peer_urls = vec!["http://localhost:2380".to_owned()];
@@ -275,7 +275,7 @@ impl Store {
     /// Returns a builder for the settings that [`Options`] does not have.
     pub fn builder(data_dir: impl Into<PathBuf>, options: Options) -> StoreBuilder {
         StoreBuilder {
-            data_dir: data_dir.into(),
+            data_dir: DataDir::new(data_dir),
             options,
             given: UnvalidatedMemberSettings::default(),
         }

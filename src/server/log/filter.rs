@@ -6,8 +6,8 @@ use tracing::Level;
 use tracing_subscriber::filter::Targets;
 
 /// The crates in which a module name is looked up.
-const CRATES: [&str; 9] =
-    ["archive", "cli", "core", "net", "node", "server", "state", "upkeep", "wire"];
+const CRATES: [&str; 10] =
+    ["archive", "cli", "core", "net", "node", "ops", "server", "state", "upkeep", "wire"];
 
 /// Parses a log level, or a list such as `info,store=debug`, into a filter. Events of other crates
 /// are shown from `warn` on.

@@ -7,12 +7,12 @@
 //! the compaction, which goes through the log like a client's. The store, not this module, frees
 //! the space on disk.
 
-use std::path::PathBuf;
 use std::time::Duration;
 
 use tokio::time::sleep;
 
 use super::samples::RevisionSampleFile;
+use crate::data_dir::DataDir;
 use kat_core::replica::Replica;
 use kat_core::store::{Caller, Request};
 use kat_proto::etcdserverpb::CompactionRequest;
@@ -43,7 +43,7 @@ pub enum HistoryRetention {
 pub(crate) async fn run_auto_compaction(
     replica: Replica,
     history: HistoryRetention,
-    data_dir: PathBuf,
+    data_dir: DataDir,
 ) {
     let (pace, mode) = match history {
         HistoryRetention::All => return std::future::pending().await,

@@ -8,7 +8,6 @@
 
 use std::future::pending;
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,13 +17,14 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-use super::archive::Archiver;
+use super::archive::{Archiver, MemberHost};
 use super::compaction::{self, HistoryRetention};
 use super::lock::Lock;
 use super::member::Member;
 use super::repair::Repairs;
 use super::{closed_prefixes, du, memory, queries, scrub, status, stock_release, top, versions};
 use crate::config::MemberSettings;
+use crate::data_dir::DataDir;
 use crate::errors::{Kind, Report};
 use crate::process::{StopDelayGuard, crash_report};
 use kat_core::replica::{Replica, WatchedPart};
@@ -78,7 +78,7 @@ pub struct UpkeepSettings {
     /// The intervals of the corruption checks, which compare the members' hashes.
     pub(crate) checks: CheckIntervals,
     /// The data directory, in which automatic compaction keeps its record of revisions by time.
-    pub(crate) data_dir: PathBuf,
+    pub(crate) data_dir: DataDir,
     /// The member's settings that etcd does not have.
     pub settings: MemberSettings,
     /// A node's certificate files, which are included in an encrypted archive.
@@ -91,7 +91,7 @@ impl UpkeepSettings {
     /// Creates the settings with the default corruption checks.
     pub fn new(
         history: HistoryRetention,
-        data_dir: &Path,
+        data_dir: &DataDir,
         settings: MemberSettings,
     ) -> UpkeepSettings {
         UpkeepSettings {
@@ -123,7 +123,10 @@ impl Routes {
         (replica, peers): (&Replica, &Transport),
     ) -> Router {
         let repair = peers.repair_routes(replica);
-        self.peers.clone().merge(status::peer_router(observer)).merge(repair)
+        self.peers
+            .clone()
+            .merge(status::peer_router(observer).merge(observer.fence.peer_router()))
+            .merge(repair)
     }
 }
 
@@ -196,11 +199,27 @@ fn spawn_monitors(tasks: &mut JoinSet<()>, member: &Member, upkeep: &UpkeepSetti
     memory::register_memory_status(observer, api, replica.clone());
     tasks.spawn(boxed(memory::run_memory_monitor(replica.clone())));
 
+    report_rival(observer);
+
     // The pulse shows the watchdog that the runtime of the listeners still runs.
     tasks.spawn(boxed(replica.pulse(WatchedPart::Listeners)));
 
     tasks.spawn(boxed(versions::run_version_monitor(replica.clone(), transport.clone())));
     tasks.spawn(boxed(stock_release::run_release_announcer(replica.clone(), transport.clone())));
+}
+
+/// Makes the status critical while a replaced cluster and its replacement both serve.
+fn report_rival(observer: &status::Observer) {
+    let fence = Arc::clone(&observer.fence);
+    observer.add(move |notes| {
+        let fix = "choose the one to keep, and stop the members of the other; kat cannot merge \
+                   their writes. To keep the old one, remove the new one's members from it, and \
+                   let them join again. To keep the new one, this prints how an old member joins";
+        let fix = status::Fix::with_command(fix, "kat-agent recover --dry-run");
+        if let Some(text) = fence.describe_rival() {
+            notes.problem(status::DiagnosisKind::Quorum, status::Health::Critical, text, fix);
+        }
+    });
 }
 
 impl Lifecycle {
@@ -250,8 +269,9 @@ impl Lifecycle {
 
         let UpkeepSettings { settings, data_dir, archived_files, is_forced, .. } = upkeep.clone();
         let archive = settings.archive.as_ref();
+        let host = MemberHost::new(&repairs);
         let archiver =
-            Archiver::new(archive, replica, transport, data_dir, archived_files, is_forced);
+            Archiver::new(archive, (replica, transport), data_dir, archived_files, is_forced, host);
         tasks.spawn(boxed(archiver.start(observer, api)));
 
         // The listeners come last: the handlers above are registered by now, and the repair has

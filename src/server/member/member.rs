@@ -5,17 +5,18 @@
 
 use std::io::{Read, Seek};
 use std::net::IpAddr;
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::data_dir::{LOG, MEMBER, STATE, pin_existing_directories};
 use super::guard::FileGuard;
 use super::origin::Origin;
 use super::overwritten::{self, diagnose_overwritten_dir};
 use super::status::Observer;
 use super::threads::MemberThreads;
-use super::{kept, marker, staging, stock, versions};
+use super::{stock, versions};
+use crate::data_dir::{
+    DataDir, MemberDir, MemberFile, Need, Room, Scope, Staged, marker, pin_existing_directories,
+};
 use crate::errors::{Kind, Report, damaged, disk};
 use kat_core::engine::engine_failure;
 use kat_core::engine::{self, Engine as _, RaftLog, RocksGenerations};
@@ -49,27 +50,30 @@ pub struct Member {
     peers: Transport,
     api: Api,
     observer: Arc<Observer>,
-    /// The path of the directory `member` in the data directory.
-    place: PathBuf,
 }
 
 /// Creates the raft log and an empty store of a new member in a data directory.
-pub fn create(data_dir: &Path, origin: &Origin) -> Result<(), Report> {
-    staging::create_member_atomically(data_dir, |directory| {
-        let engines = engines(directory)?;
-        found(&engines, origin.identity, &origin.genesis).map_err(|why| engine_failure(&why))?;
+pub fn create(data_dir: &DataDir, origin: &Origin) -> Result<(), Report> {
+    let staged = data_dir.stage(Scope::Nothing)?;
+    write_empty_member(&staged, origin)?;
+    staged.install(None).map(drop)
+}
 
-        if origin.is_compatible {
-            let state = engines.states.open(0).map_err(|why| engine_failure(&why))?;
-            begin_compatible(&*state);
-            if let Some(release) = origin.stock_release {
-                release.save(&*state);
-            }
+/// Writes the raft log and an empty store of a new member.
+pub fn write_empty_member(staged: &Staged, origin: &Origin) -> Result<(), Report> {
+    let engines = engines(&staged.member())?;
+    found(&engines, origin.identity, &origin.genesis).map_err(|why| engine_failure(&why))?;
+
+    if origin.is_compatible {
+        let state = engines.states.open(0).map_err(|why| engine_failure(&why))?;
+        begin_compatible(&*state);
+        if let Some(release) = origin.stock_release {
+            release.save(&*state);
         }
+    }
 
-        randomize_boot(&engines);
-        Ok(())
-    })
+    randomize_boot(&engines);
+    Ok(())
 }
 
 /// Gives a new member a random first boot number, the start counter in the IDs of its proposals.
@@ -80,17 +84,15 @@ pub fn randomize_boot(engines: &Engines) {
     set_first_boot(&*engines.log, random % (1 << 20));
 }
 
-/// Creates a member of a new cluster, whose store is imported from a snapshot file.
-pub fn create_from(
-    data_dir: &Path,
+/// Writes a member of a new cluster, whose store is imported from a snapshot file.
+pub(crate) fn write_restored_member(
+    staged: &Staged,
     identity: Identity,
     file: impl Read + Seek,
     import_as: &ImportAs,
 ) -> Result<ImportSummary, Report> {
-    staging::create_member_atomically(data_dir, |directory| {
-        overwritten::mark_unused_restore(directory)?;
-        found_from(&engines(directory)?, identity, file, import_as).map_err(Report::from)
-    })
+    overwritten::mark_unused_restore(&staged.member())?;
+    found_from(&engines(&staged.member())?, identity, file, import_as).map_err(Report::from)
 }
 
 /// Creates the peer transport. It can query peers for their cluster before the member is opened.
@@ -128,8 +130,8 @@ pub fn replica_options(api: &api::Options, quota_bytes: i64) -> Options {
 }
 
 /// Opens the storage engines below a directory, and creates them if they do not exist.
-pub fn engines(place: &Path) -> Result<Engines, Report> {
-    let log = RaftLog::open(&place.join(LOG), LOG_ENGINE_OPTIONS);
+pub fn engines(place: &MemberDir) -> Result<Engines, Report> {
+    let log = RaftLog::open(&place.file(MemberFile::Log), LOG_ENGINE_OPTIONS);
     let log = log.map_err(|why| engine_failure(&why))?;
     let states = store_generations(place);
     let has_gap = log.gap().is_some();
@@ -144,21 +146,21 @@ pub fn engines(place: &Path) -> Result<Engines, Report> {
 
 /// Returns the store generations (the numbered store directories) below the member directory
 /// `place`.
-pub(super) fn store_generations(place: &Path) -> RocksGenerations {
-    RocksGenerations::new(place.to_owned(), STATE, store::ENGINE)
+pub(super) fn store_generations(place: &MemberDir) -> RocksGenerations {
+    RocksGenerations::new(place.to_path_buf(), MemberFile::Store.name(), store::ENGINE)
 }
 
 /// Opens the raft log of an existing member read-only, and returns it with the member's store
 /// generations (its numbered store directories).
-fn open_read_only(place: &Path) -> Result<(Arc<RaftLog>, Arc<RocksGenerations>), Report> {
+fn open_read_only(place: &MemberDir) -> Result<(Arc<RaftLog>, Arc<RocksGenerations>), Report> {
     check_member_files(place)?;
-    let log = RaftLog::inspect(&place.join(LOG), LOG_ENGINE_OPTIONS);
+    let log = RaftLog::inspect(&place.file(MemberFile::Log), LOG_ENGINE_OPTIONS);
     let log = log.map_err(|why| engine_failure(&why))?;
     Ok((Arc::new(log), Arc::new(store_generations(place))))
 }
 
 /// Opens the engines of an existing member without changing any file.
-pub(super) fn open_engines_read_only(place: &Path) -> Result<Engines, Report> {
+pub(super) fn open_engines_read_only(place: &MemberDir) -> Result<Engines, Report> {
     let (log, states) = open_read_only(place)?;
     Ok(Engines { log, states })
 }
@@ -172,8 +174,8 @@ impl AsRef<Replica> for Member {
 impl Member {
     /// Checks a member for damage as [`Member::open`] does, and changes no file. Blocks for about
     /// as long as `open`. The caller holds the lock of the directory.
-    pub fn check(data_dir: &Path) -> Result<(), Report> {
-        let place = data_dir.join(MEMBER);
+    pub fn check(data_dir: &DataDir) -> Result<(), Report> {
+        let place = data_dir.member();
         let check = |engines| check_engines(&engines).map_err(|why| why.report(&place));
         open_engines_read_only(&place)
             .and_then(check)
@@ -184,16 +186,17 @@ impl Member {
     /// other members yet. This blocks. The caller holds the lock of the directory. If the member is
     /// refused as damaged, no file has changed.
     pub fn open(
-        data_dir: &Path,
+        data_dir: &DataDir,
         options: &Options,
         api: api::Options,
         peers: Transport,
     ) -> Result<Member, OpenFailure> {
-        let place = data_dir.join(MEMBER);
+        let place = data_dir.member();
 
         // The directories are pinned before a file is opened, so that no write can reach another
         // directory that later appears at the same path.
-        let directories = pin_existing_directories(&[data_dir, &place, &place.join(LOG)])?;
+        let directories =
+            pin_existing_directories(&[data_dir, &place, &place.file(MemberFile::Log)])?;
         overwritten::refuse_restore_among_old_files(&place)?;
 
         // The engines are opened read-only, so that a member that is refused as damaged keeps its
@@ -221,21 +224,24 @@ impl Member {
         let observer =
             Observer::new(replica.clone(), peers.clone(), api.clone(), data_dir, heartbeat);
         let threads = MemberThreads::new(running, guard, peers.clone());
-        Ok(Member { threads, replica, peers, api, observer, place })
+        Ok(Member { threads, replica, peers, api, observer })
     }
 
     /// Changes the cluster ID of a stopped member, so that its former peers can no longer connect.
     /// This blocks.
-    pub fn rename_cluster(data_dir: &Path, cluster: ClusterId) -> Result<(), Report> {
-        let place = data_dir.join(MEMBER);
+    pub fn rename_cluster(data_dir: &DataDir, cluster: ClusterId) -> Result<(), Report> {
+        let place = data_dir.member();
         rename_cluster(&engines(&place)?, cluster).map_err(|why| why.report(&place))
     }
 
     /// Attaches the member to the peer transport, so that it exchanges raft messages from now on.
-    pub fn connect(&self) {
+    /// A snapshot that does not fit takes space from `room`.
+    pub fn connect(&self, room: &Room) {
         self.peers.attach(self.replica.clone());
-        let place = self.place.clone();
-        self.peers.on_short_disk(move |needed| kept::free_disk_space(&place, needed));
+        let room = room.clone();
+        self.peers.on_short_disk(move |needed| {
+            room.make(Need::NewStore(&[]), needed);
+        });
     }
 
     pub fn api(&self) -> &Api {
@@ -385,7 +391,7 @@ impl Member {
 
     /// Stops the threads and flushes all data to disk.
     pub async fn stop(self) {
-        let Member { threads, replica, peers, api, observer, .. } = self;
+        let Member { threads, replica, peers, api, observer } = self;
         let begin = Instant::now();
 
         // The transport stops first, so that no peer message arrives while the threads end.
@@ -402,9 +408,9 @@ impl Member {
 }
 
 /// Checks that a directory holds a member of kat, and changes nothing in it.
-pub(super) fn check_member_files(place: &Path) -> Result<(), Report> {
+pub(super) fn check_member_files(place: &MemberDir) -> Result<(), Report> {
     stock::refuse_stock_etcd_data(place)?;
-    let log = place.join(LOG);
+    let log = place.file(MemberFile::Log);
     if !RaftLog::exists(&log) {
         // A directory that cannot be read is no sign of damage.
         unless_missing(log.read_dir().map(drop)).map_err(|why| disk("read", &log, &why))?;
@@ -417,60 +423,76 @@ pub(super) fn check_member_files(place: &Path) -> Result<(), Report> {
 mod tests {
     use std::fs;
 
-    use super::super::data_dir::member_exists;
     use super::super::stopped::tests::options;
     use super::*;
+    use crate::data_dir::member_exists;
 
     #[test]
     fn a_first_start_that_crashed_in_a_prepared_directory_is_repeated() {
         let folder = tempfile::tempdir().unwrap();
         let data_dir = folder.path();
-        let place = folder.path().join(MEMBER);
+        let member = DataDir::new(folder.path()).member();
         // The store has moved up, and the log has not.
         for left in ["state/stale", "new/log", "lost+found"] {
-            fs::create_dir_all(place.join(left)).unwrap();
+            fs::create_dir_all(member.join(left)).unwrap();
         }
-        assert_eq!(member_exists(data_dir), Ok(false));
-        create(data_dir, &Origin::alone("a", vec!["http://a:1".into()], "t")).unwrap();
-        assert!(!place.join("state/stale").exists() && !place.join("new").exists());
-        check_member_files(&place).unwrap();
+        assert_eq!(member_exists(&DataDir::new(data_dir)), Ok(false));
+        create(&DataDir::new(data_dir), &Origin::alone("a", vec!["http://a:1".into()], "t"))
+            .unwrap();
+        assert!(!member.join("state/stale").exists() && !member.join("new").exists());
+        check_member_files(&member).unwrap();
         // What remains of a member that has served is never overwritten.
-        for part in [LOG, STATE] {
-            fs::remove_dir_all(place.join(part)).unwrap();
-            assert_eq!(member_exists(data_dir), Ok(true), "without {part}");
+        for part in [MemberFile::Log, MemberFile::Store] {
+            fs::remove_dir_all(member.file(part)).unwrap();
+            assert_eq!(member_exists(&DataDir::new(data_dir)), Ok(true), "without {part:?}");
         }
     }
 
     #[test]
     fn what_an_unfinished_snapshot_has_left_is_removed_before_the_store_is_opened() {
         let folder = tempfile::tempdir().unwrap();
-        create(folder.path(), &Origin::alone("a", vec!["http://a:1".into()], "t")).unwrap();
-        let place = folder.path().join(MEMBER);
-        let half_made = place.join("state.7").join("000004.sst");
+        create(&DataDir::new(folder.path()), &Origin::alone("a", vec!["http://a:1".into()], "t"))
+            .unwrap();
+        let member = DataDir::new(folder.path()).member();
+        let half_made = member.join("state.7").join("000004.sst");
         fs::create_dir(half_made.parent().unwrap()).unwrap();
         fs::write(&half_made, "all the space of the disk").unwrap();
         // As on a full disk, the store cannot be opened for writing.
-        let obstacle = place.join(STATE).join("LOCK");
+        let obstacle = member.file(MemberFile::Store).join("LOCK");
         fs::remove_file(&obstacle).and_then(|()| fs::create_dir(&obstacle)).unwrap();
         let peers = transport(None, None).unwrap();
-        let opened = Member::open(folder.path(), &options(), api::Options::default(), peers);
+        let opened =
+            Member::open(&DataDir::new(folder.path()), &options(), api::Options::default(), peers);
         assert!(opened.is_err() && !half_made.exists());
     }
 
     #[test]
     fn a_failure_says_whether_it_lies_in_the_log() {
-        for engine in [LOG, STATE] {
+        for engine in [MemberFile::Log, MemberFile::Store] {
             let folder = tempfile::tempdir().unwrap();
-            create(folder.path(), &Origin::alone("a", vec!["http://a:1".into()], "t")).unwrap();
+            create(
+                &DataDir::new(folder.path()),
+                &Origin::alone("a", vec!["http://a:1".into()], "t"),
+            )
+            .unwrap();
             // The engine can still be read, but not opened for writing.
-            let obstacle = folder.path().join(MEMBER).join(engine).join("LOCK");
+            let obstacle = DataDir::new(folder.path()).member().file(engine).join("LOCK");
             fs::remove_file(&obstacle).ok();
             fs::create_dir(&obstacle).unwrap();
 
             let peers = transport(None, None).unwrap();
-            let opened = Member::open(folder.path(), &options(), api::Options::default(), peers);
+            let opened = Member::open(
+                &DataDir::new(folder.path()),
+                &options(),
+                api::Options::default(),
+                peers,
+            );
             let failure = opened.err().unwrap();
-            assert_eq!(matches!(failure, OpenFailure::Log(_)), engine == LOG, "{failure:?}");
+            assert_eq!(
+                matches!(failure, OpenFailure::Log(_)),
+                engine == MemberFile::Log,
+                "{failure:?}"
+            );
         }
     }
 }

@@ -3,24 +3,23 @@
 //! `node`, `etcd` and `embed` start a member with these modules:
 //!
 //! ```text
-//!   data_dir ─ lock ─ origin ─ member ─ lifecycle ┬ compaction
-//!                                                 ├ versions
-//!                                                 └ repair, scrub
+//!   lock ─ origin ─ member ─ lifecycle ┬ compaction
+//!                                      ├ versions
+//!                                      └ repair, scrub
 //! ```
 //!
-//! - `data_dir.rs`: the names of the files in a data directory.
 //! - `mounts.rs`: refuses a directory without its disk; `sandbox.rs` one that systemd withholds.
 //! - `lock.rs`: one process for each data directory.
 //! - `origin.rs`: the IDs and initial membership for bootstrap.
 //! - `member.rs`: creates a member, opens it, publishes its name and URLs.
-//! - `staging.rs`: creates a new member atomically, so that it is crash-safe.
-//! - `marker.rs`: prevents stock etcd from starting on the directory.
 //! - `stock.rs`: refuses data of stock etcd that is not taken over.
 //! - `overwritten.rs`: recognises a directory over which a backup or a restore was copied.
 //! - `lifecycle.rs`: serves the listeners, runs the tasks, transfers leadership and stops.
 //! - `compaction.rs`: compacts the history automatically; `samples.rs` records when a revision was
 //!   written.
 //! - `revisions.rs`: raises the revision after a recovery.
+//! - `lineage/`: stops a member whose cluster was replaced by a recovery or a restore.
+//! - `promotion.rs`: promotes a learner that has joined.
 //! - `quota.rs`: derives the default quota from the disk.
 //! - `versions.rs`: negotiates the cluster version.
 //! - `memory.rs`: sets the memory limit, and warns when memory use approaches it.
@@ -30,12 +29,11 @@
 //! - `top.rs`: merges the load of all members.
 //! - `scrub/`: reads all files, and compares the stores, once a day.
 //! - `archive/`: writes the archive, and serves `history` and `undo`.
-//! - `repair/`: repairs a damaged member from the others; `kept.rs` keeps its old files.
+//! - `repair/`: repairs a damaged member from the others.
 //! - `stopped.rs`: reads the store of a stopped member without modifying it.
 //! - `salvage.rs`: reads what is intact of a damaged member.
 //! - `guard.rs`: records how far the raft log is synced, and notices lost files.
 //! - `threads.rs`: stops the member's threads, also when its task is dropped.
-//! - `snapshot_series.rs`: names the files of `snapshot save --keep`, and finds the newest.
 //! - `snapshots.rs`: stops a learner that cannot use the snapshots of its leader.
 //! - `stock_release.rs`: announces the release of the stock members during a migration.
 //!
@@ -44,13 +42,11 @@
 pub mod archive;
 mod closed_prefixes;
 mod compaction;
-mod data_dir;
 pub mod du;
 mod guard;
-mod kept;
 mod lifecycle;
+pub mod lineage;
 mod lock;
-pub(super) mod marker;
 #[expect(clippy::module_inception, reason = "the folder is about this type")]
 mod member;
 mod memory;
@@ -58,6 +54,7 @@ mod monitor;
 mod mounts;
 mod origin;
 mod overwritten;
+mod promotion;
 mod queries;
 pub mod quota;
 pub mod repair;
@@ -66,9 +63,7 @@ mod salvage;
 mod samples;
 mod sandbox;
 pub mod scrub;
-mod snapshot_series;
 mod snapshots;
-mod staging;
 pub mod status;
 mod stock;
 mod stock_release;
@@ -80,13 +75,6 @@ pub mod top;
 mod versions;
 
 pub use compaction::HistoryRetention;
-pub(super) use data_dir::has_wal;
-pub(super) use data_dir::pin_existing_directories;
-pub use data_dir::{
-    DATABASE, IMPORT, LOCK, LOG, LOST_AND_FOUND, MEMBER, NEW_MEMBER, NODE_RECORD, PKI, RECORD_COPY,
-    RESERVE, SELF_SIGNED, SOCKET, STATE, is_mount_point, make_private, member_exists, refuse_node,
-    wal_files,
-};
 pub use kat_archive::revision_after_loss;
 pub(super) use kat_core::engine::engine_failure;
 pub(super) use kat_upkeep::corruption::{
@@ -97,9 +85,10 @@ pub use lifecycle::{
     open_blocking,
 };
 pub use lock::Lock;
-pub(super) use marker::{ETCD_SNAP_DIR, ETCD_WAL_DIR};
+pub(crate) use member::write_restored_member;
 pub use member::{
-    Member, create, create_from, engines, etcd_limits, randomize_boot, replica_options, transport,
+    Member, create, engines, etcd_limits, randomize_boot, replica_options, transport,
+    write_empty_member,
 };
 pub use memory::{limit_memory, on_memory_pressure};
 pub use monitor::{alarm_name, watch_health};
@@ -107,16 +96,14 @@ pub use mounts::{
     SeenMount, check_backup_dir, check_listed_mounts, check_store_dir, separate_mount_point,
 };
 pub use origin::{NamedMembers, Origin};
+pub use promotion::{await_member_change, no_quorum_error, promote_learner, promote_self};
 pub use queries::{FINISH_CHECK_QUERY, QueryAllArguments};
 pub use revisions::{
-    RevisionChoice, UNFINISHED_RECOVERY_FILE, raise_revision, refuse_unfinished_recovery,
+    RESTORE_REVISION_MAX, RevisionChoice, check_revision_flags, raise_revision,
+    refuse_unfinished_recovery,
 };
 pub use salvage::SalvagedStore;
-pub(super) use samples::REVISION_TIMES_FILE as REVISION_TIMES;
-pub use snapshot_series::SeriesFile;
-pub(super) use snapshot_series::newest_in_series;
 pub use snapshots::cannot_catch_up;
-pub(super) use staging::create_member_in_place;
 pub(super) use stock::{refuse_beside_migrated_member, refuse_orphaned_wal};
 pub(super) use stopped::read_members;
 pub(crate) use stopped::with_engines_beside_etcd;

@@ -7,8 +7,8 @@ use std::fs;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf, absolute};
 
-use super::data_dir::{MEMBER, is_mount_point};
 use super::sandbox::{check_sandbox, is_bound_to_itself};
+use crate::data_dir::{DataDir, is_mount_point};
 use crate::errors::{Kind, Report, quoted};
 use crate::process::mount_table::{read_mounts, unescape};
 use kat_core::engine::planted;
@@ -49,7 +49,7 @@ enum MountEvidence {
 /// root's way, or that the service's sandbox withholds. `name` is its setting. The exit code for a
 /// missing disk makes systemd try again.
 pub fn check_store_dir(name: &str, directory: &Path) -> Result<(), Report> {
-    planted::check_path(&directory.join(MEMBER), None)?;
+    planted::check_path(&DataDir::new(directory).member(), None)?;
     // A member that already has its files below the mount point keeps running there.
     let has_files = fs::read_dir(directory).is_ok_and(|mut entries| entries.next().is_some());
     if !has_files {
@@ -73,10 +73,10 @@ pub fn check_listed_mounts(name: &str, path: &Path) -> Result<(), Report> {
 pub fn check_backup_dir(
     name: &str,
     directory: &Path,
-    data_dir: &Path,
+    data_dir: &DataDir,
     seen: Option<SeenMount>,
 ) -> Result<(), Report> {
-    let member_user = fs::metadata(data_dir.join(MEMBER)).ok().map(|found| found.uid());
+    let member_user = fs::metadata(data_dir.member()).ok().map(|found| found.uid());
     planted::check_path(directory, member_user)?;
     match find_absent_mount(directory, data_dir, seen) {
         Some(absent) => Err(absent.report(name, directory)),
@@ -139,7 +139,7 @@ fn find_absent_mount(
 
 /// Returns the mount point of a directory's file system, unless that is the root or holds the
 /// store. Bind mounts within a file system do not count: systemd makes them for a service only.
-pub fn separate_mount_point(directory: &Path, data_dir: &Path) -> Option<PathBuf> {
+pub fn separate_mount_point(directory: &Path, data_dir: &DataDir) -> Option<PathBuf> {
     let directory = fs::canonicalize(directory).ok()?;
     let own = device_id(&directory).filter(|own| Some(*own) != device_id(data_dir))?;
     let top = directory.ancestors().take_while(|at| device_id(at) == Some(own)).last()?;

@@ -8,27 +8,24 @@
 use std::fs;
 use std::path::Path;
 
-use super::data_dir::LOG;
+use crate::data_dir::{MemberDir, MemberFile};
 use crate::errors::{Kind, Report, disk, quoted};
 use kat_core::engine::{pinned, synced};
 
-/// The file in `member/` that exists from a restore until the member has opened.
-const UNUSED_RESTORE_FILE: &str = "restored";
-
 /// Records that the member directory `place` is restored, and has never run.
-pub(super) fn mark_unused_restore(place: &Path) -> Result<(), Report> {
-    let path = place.join(UNUSED_RESTORE_FILE);
+pub(super) fn mark_unused_restore(place: &MemberDir) -> Result<(), Report> {
+    let path = place.file(MemberFile::UnusedRestore);
     pinned::write(&path, "").map_err(|why| disk("write", &path, &why))
 }
 
 /// Records that a member has opened. After a failure, its next start does so.
-pub(super) fn unmark_unused_restore(place: &Path) {
-    synced::remove_file(&place.join(UNUSED_RESTORE_FILE)).ok();
+pub(super) fn unmark_unused_restore(place: &MemberDir) {
+    synced::remove_file(&place.file(MemberFile::UnusedRestore)).ok();
 }
 
 /// Refuses a restored member directory that was copied over another member's files.
-pub(super) fn refuse_restore_among_old_files(place: &Path) -> Result<(), Report> {
-    if !place.join(UNUSED_RESTORE_FILE).exists() || !has_mixed_age_directory(place) {
+pub(super) fn refuse_restore_among_old_files(place: &MemberDir) -> Result<(), Report> {
+    if !place.file(MemberFile::UnusedRestore).exists() || !has_mixed_age_directory(place) {
         return Ok(());
     }
     let what = format!("a restored directory was copied over {}", place.display());
@@ -41,7 +38,7 @@ pub(super) fn refuse_restore_among_old_files(place: &Path) -> Result<(), Report>
 
 /// If the files in the member directory `place` show that a backup was copied over them, rewrites
 /// the damage `report` to say so. Returns any other report unchanged.
-pub(super) fn diagnose_overwritten_dir(place: &Path, report: Report) -> Report {
+pub(super) fn diagnose_overwritten_dir(place: &MemberDir, report: Report) -> Report {
     if !report.is_damage() || !has_mixed_age_directory(place) {
         return report;
     }
@@ -59,7 +56,7 @@ pub(super) fn diagnose_overwritten_dir(place: &Path, report: Report) -> Report {
     Report { what, fix, ..report }
 }
 
-fn has_mixed_age_directory(place: &Path) -> bool {
+fn has_mixed_age_directory(place: &MemberDir) -> bool {
     let mut entries = fs::read_dir(place).into_iter().flatten().flatten();
     entries.any(|entry| has_mixed_age_files(&entry.path()))
 }
@@ -86,5 +83,6 @@ fn has_mixed_age_files(directory: &Path) -> bool {
         let copies = open.iter().chain(&sealed).filter(|other| *other == number);
         copies.count() > 1 || open.iter().any(|other| number + 1 < *other)
     };
-    current.is_some_and(has_later) || (directory.ends_with(LOG) && open.iter().any(is_outdated))
+    current.is_some_and(has_later)
+        || (directory.ends_with(MemberFile::Log.name()) && open.iter().any(is_outdated))
 }

@@ -56,6 +56,7 @@ mod tests {
 
     use super::super::tests::{REQUEST_TIMEOUT, open_member, origin};
     use super::*;
+    use crate::data_dir::{DataDir, Room};
 
     fn for_all(name: &str, arguments: Value) -> Value {
         json!(QueryAllArguments { name: name.to_owned(), arguments, limit: REQUEST_TIMEOUT })
@@ -64,7 +65,7 @@ mod tests {
     #[tokio::test]
     async fn a_query_for_all_members_cannot_be_nested() {
         let (_folder, member) = open_member(&origin(false)).await;
-        member.connect();
+        member.connect(&Room::new(&DataDir::default()));
         let peers = member.peers();
         register_query_all(peers);
         peers.queries().register("next", |number: u32| std::future::ready(Ok(number + 1)));

@@ -5,20 +5,16 @@
 //! refuse writes. Once the store is small enough, a file records the lower quota, which stays.
 
 use std::fs;
-use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use tokio::time::sleep;
 
-use super::data_dir::MEMBER;
 use super::status::WARNING_PERCENT;
+use crate::data_dir::{DataDir, MemberFile};
 use kat_core::engine::{Space, pinned};
 use kat_core::replica::Replica;
 use kat_core::tasks::spawn_blocking;
 
-/// The file, in the member's directory, that records how many copies of the store the quota allows
-/// for.
-const QUOTA_COPIES_FILE: &str = "quota-copies";
 /// The minimum quota, in bytes, that is derived from the size of a file system.
 pub const QUOTA_MIN: u64 = 16 << 20;
 /// The disk space reserved for the raft log and for files that the engine rewrites. A small disk
@@ -39,8 +35,8 @@ pub fn of_disk(disk_bytes: u64, copies: Option<u64>) -> u64 {
 }
 
 /// Returns the number of store copies that the default quota allows for, if it is recorded.
-pub fn recorded(data_dir: &Path) -> Option<u64> {
-    let text = fs::read_to_string(data_dir.join(MEMBER).join(QUOTA_COPIES_FILE)).ok()?;
+pub fn recorded(data_dir: &DataDir) -> Option<u64> {
+    let text = fs::read_to_string(data_dir.member().file(MemberFile::QuotaCopies)).ok()?;
     text.trim().parse().ok().filter(|copies| *copies > 0)
 }
 
@@ -53,20 +49,20 @@ pub async fn fits(replica: &Replica, quota: i64) -> bool {
 
 /// Writes `copies`, the number of store copies that the default quota allows for, to the member's
 /// directory. First resets the store's peak size if that size is near the new `quota`.
-pub async fn record(replica: &Replica, data_dir: &Path, copies: u64, quota: i64) {
+pub async fn record(replica: &Replica, data_dir: &DataDir, copies: u64, quota: i64) {
     // The quota counts the store's peak size until `settle` resets that size.
     if replica.reader().sizes().total >= quota / 100 * WARNING_PERCENT {
         replica.settle().await;
     }
     if let Err(why) =
-        pinned::write(&data_dir.join(MEMBER).join(QUOTA_COPIES_FILE), format!("{copies}\n"))
+        pinned::write(&data_dir.member().file(MemberFile::QuotaCopies), format!("{copies}\n"))
     {
         tracing::debug!(%why, "cannot record the default quota");
     }
 }
 
 /// Lowers etcd's default quota of a pod to what fits on its volume, which may grow. Never returns.
-pub(crate) async fn fit_quota_to_volume(replica: Replica, data_dir: PathBuf) {
+pub(crate) async fn fit_quota_to_volume(replica: Replica, data_dir: DataDir) {
     let reader = replica.reader();
     // `copies` is the number of store copies that the quota allows for; `None` until it is
     // recorded.
@@ -75,7 +71,7 @@ pub(crate) async fn fit_quota_to_volume(replica: Replica, data_dir: PathBuf) {
     let first_bytes = reader.sizes().total;
 
     loop {
-        let member_dir = data_dir.join(MEMBER);
+        let member_dir = data_dir.member();
         // Until a migration is finished, the quota stays that of the stock etcd members.
         if !reader.is_compatible()
             && let Ok(Ok(Space { total, .. })) =

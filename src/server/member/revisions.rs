@@ -1,21 +1,15 @@
 //! Raises the revision of a recovered member, so that watchers notice the loss of writes.
 
-use std::path::Path;
-
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
-use super::data_dir::MEMBER;
+use crate::data_dir::{DataDir, MemberFile};
 use crate::errors::{Kind, Report};
 use kat_archive::revision_after_loss;
 use kat_core::replica::Replica;
 use kat_core::store::{Caller, Request};
 use kat_proto::etcdserverpb::alarm_request::AlarmAction;
 use kat_proto::etcdserverpb::{AlarmMember, AlarmRequest, AlarmType, CompactionRequest};
-
-/// The file in `member/` that exists until a recovery has raised the revision. It has the
-/// [`RevisionChoice`] of that recovery, as JSON.
-pub const UNFINISHED_RECOVERY_FILE: &str = "recovering";
 
 /// The operator's choice of the revision at which a cluster continues after a loss of writes.
 #[derive(Clone, Copy, Default, Serialize, Deserialize)]
@@ -35,6 +29,20 @@ impl RevisionChoice {
             None => revision_after_loss(highest, Timestamp::now()),
         }
     }
+}
+
+/// The maximum revision that a restore starts from, and the maximum amount that it adds. The store
+/// needs room for new revisions above their sum.
+pub const RESTORE_REVISION_MAX: i64 = i64::MAX / 8;
+
+/// Checks the range of `--above-revision` and `--bump-revision`.
+pub fn check_revision_flags(above: Option<i64>, by: Option<i64>) -> Result<RevisionChoice, Report> {
+    let is_out_of_range = |number: i64| !(1..=RESTORE_REVISION_MAX).contains(&number);
+    if above.is_some_and(is_out_of_range) || by.is_some_and(is_out_of_range) {
+        let fix = format!("give a number from 1 to {RESTORE_REVISION_MAX}");
+        return Err(Report::usage("the revision is out of range", fix));
+    }
+    Ok(RevisionChoice { above, increase: by })
 }
 
 /// Waits until a forced member is its cluster's only member. Then raises the revision and compacts
@@ -66,8 +74,8 @@ pub async fn raise_revision(replica: &Replica, choice: RevisionChoice) -> Result
 }
 
 /// Refuses to start a member whose recovery was interrupted before it raised the revision.
-pub fn refuse_unfinished_recovery(data_dir: &Path) -> Result<(), Report> {
-    if !data_dir.join(MEMBER).join(UNFINISHED_RECOVERY_FILE).exists() {
+pub fn refuse_unfinished_recovery(data_dir: &DataDir) -> Result<(), Report> {
+    if !data_dir.member().file(MemberFile::Recovering).exists() {
         return Ok(());
     }
     let fix = "stop this member, and repeat the recovery: kat-agent recover";

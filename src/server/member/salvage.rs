@@ -6,12 +6,11 @@
 
 use std::fmt::Write as _;
 use std::fs;
-use std::path::Path;
 use std::sync::Arc;
 
-use super::data_dir::{LOG, MEMBER, STATE};
 use super::member::LOG_ENGINE_OPTIONS;
 use super::stopped::{catch, copy_engines_to_temp, temp_dir_full_error};
+use crate::data_dir::{DataDir, MemberDir, MemberFile};
 use crate::errors::Report;
 use kat_core::engine::{Generations as _, RaftLog, RocksGenerations, ScratchDir, SystemError};
 use kat_core::replica::apply_remains;
@@ -46,7 +45,7 @@ impl SalvagedStore {
     /// Returns `refusal` if nothing can be salvaged. Also fails if the temporary directory has no
     /// space.
     pub fn open(
-        dir: &Path,
+        dir: &DataDir,
         options: &store::Options,
         refusal: Report,
     ) -> Result<SalvagedStore, Report> {
@@ -57,9 +56,14 @@ impl SalvagedStore {
             return Err(refusal);
         }
 
-        let Ok(place) = fs::canonicalize(dir.join(MEMBER)) else { return Err(refusal) };
-        let Ok(copy) = copy_engines_to_temp(&place, &[STATE]) else { return Err(refusal) };
-        let states = RocksGenerations::new(copy.path().to_owned(), STATE, store::ENGINE);
+        let Ok(place) = fs::canonicalize(dir.member()).map(MemberDir::new) else {
+            return Err(refusal);
+        };
+        let Ok(copy) = copy_engines_to_temp(&place, &[MemberFile::Store.name()]) else {
+            return Err(refusal);
+        };
+        let states =
+            RocksGenerations::new(copy.path().to_owned(), MemberFile::Store.name(), store::ENGINE);
         let copies = RocksGenerations::new(copy.path().to_owned(), "salvaged", store::ENGINE);
 
         // If only the log is damaged, the store can be read as it is.
@@ -124,14 +128,18 @@ impl SalvagedStore {
 /// member before its first snapshot.
 fn replay_remaining_log(
     store: &mut Store,
-    member_dir: &Path,
+    member_dir: &MemberDir,
     losses: &mut Losses,
 ) -> Option<String> {
     let from = store.reader().applied().0 + 1;
-    let last =
-        RaftLog::visit_remains(&member_dir.join(LOG), LOG_ENGINE_OPTIONS, from, &mut |writes| {
+    let last = RaftLog::visit_remains(
+        &member_dir.file(MemberFile::Log),
+        LOG_ENGINE_OPTIONS,
+        from,
+        &mut |writes| {
             apply_remains(store, writes, losses);
-        });
+        },
+    );
     // This ends the replay, as at the start of a member.
     store.catch_up();
 

@@ -9,20 +9,17 @@
 //! member was stopped, so a machine whose clock begins in 1970 loses that time and no more.
 
 use std::collections::VecDeque;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use jiff::Timestamp;
 use tokio::time::Instant;
 
-use super::data_dir::MEMBER;
+use crate::data_dir::{DataDir, MemberFile};
 use kat_core::engine::synced::{self, DEFAULT_MODE};
 use kat_core::replica::Replica;
 use kat_core::tasks::spawn_blocking;
 use kat_proto::small_file::{self, CONFIG_BYTES_MAX};
-
-/// The name of the file with the revision samples, in the member's directory.
-pub(crate) const REVISION_TIMES_FILE: &str = "revision-times";
 
 /// The maximum number of revision samples per retention period. For a long period, the samples are
 /// spaced further apart.
@@ -45,8 +42,8 @@ pub(super) struct RevisionSampleFile {
 impl RevisionSampleFile {
     /// Loads the revision samples that earlier runs of the member have saved. Starts without
     /// samples if the file is missing or invalid.
-    pub(super) async fn open(data_dir: &Path, replica: &Replica) -> RevisionSampleFile {
-        let path = data_dir.join(MEMBER).join(REVISION_TIMES_FILE);
+    pub(super) async fn open(data_dir: &DataDir, replica: &Replica) -> RevisionSampleFile {
+        let path = data_dir.member().file(MemberFile::RevisionTimes);
         let cluster = replica.identity().cluster.0;
         let to_read = path.clone();
         let text = spawn_blocking(move || small_file::read_text(to_read, CONFIG_BYTES_MAX)).await;

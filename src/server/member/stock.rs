@@ -3,24 +3,25 @@
 
 use std::path::Path;
 
-use super::data_dir::{DATABASE, IMPORT, LOG, MEMBER, NODE_RECORD, has_wal};
-use super::marker::{ETCD_SNAP_DIR, ETCD_WAL_DIR, has_etcd_database};
+use crate::data_dir::marker::has_etcd_database;
+use crate::data_dir::{DataDir, DataFile, MemberDir, MemberFile, has_wal};
 use crate::errors::{Kind, Report, quoted};
 use kat_proto::paths::with_suffix;
 
 /// Refuses a member directory with data of stock etcd, and changes nothing in it.
-pub(super) fn refuse_stock_etcd_data(member_dir: &Path) -> Result<(), Report> {
-    if !has_etcd_database(&member_dir.join(ETCD_SNAP_DIR))
-        && !has_wal(&member_dir.join(ETCD_WAL_DIR))
+pub(super) fn refuse_stock_etcd_data(member_dir: &MemberDir) -> Result<(), Report> {
+    if !has_etcd_database(&member_dir.file(MemberFile::EtcdSnap))
+        && !has_wal(&member_dir.file(MemberFile::EtcdWal))
     {
         return Ok(());
     }
-    let has_served = member_dir.join(LOG).exists() && !member_dir.join(IMPORT).exists();
+    let has_served =
+        member_dir.file(MemberFile::Log).exists() && !member_dir.file(MemberFile::Import).exists();
     Err(if has_served { both_stores_error(member_dir) } else { stock_etcd_data_error(member_dir) })
 }
 
 /// Refuses to create a member while `--wal-dir` holds the log of a stock etcd.
-pub(crate) fn refuse_orphaned_wal(data_dir: &Path, wal_dir: &Path) -> Result<(), Report> {
+pub(crate) fn refuse_orphaned_wal(data_dir: &DataDir, wal_dir: &Path) -> Result<(), Report> {
     if !has_wal(wal_dir) {
         return Ok(());
     }
@@ -33,9 +34,10 @@ pub(crate) fn refuse_orphaned_wal(data_dir: &Path, wal_dir: &Path) -> Result<(),
 
 /// Refuses to create a member in the default directory of `deploy/etcd.service` if kat has taken
 /// over that of Debian's unit: the operator has changed the unit, and expects the keys.
-pub(crate) fn refuse_beside_migrated_member(data_dir: &Path) -> Result<(), Report> {
-    let migrated = data_dir.with_file_name("default");
-    if !data_dir.ends_with("var/lib/etcd/kat") || !migrated.join(MEMBER).join(LOG).exists() {
+pub(crate) fn refuse_beside_migrated_member(data_dir: &DataDir) -> Result<(), Report> {
+    let migrated = DataDir::new(data_dir.with_file_name("default"));
+    if !data_dir.ends_with("var/lib/etcd/kat") || !migrated.member().file(MemberFile::Log).exists()
+    {
         return Ok(());
     }
 
@@ -49,10 +51,10 @@ pub(crate) fn refuse_beside_migrated_member(data_dir: &Path) -> Result<(), Repor
     Err(Kind::OLD_CLUSTER.report(what, fix))
 }
 
-fn stock_etcd_data_error(member_dir: &Path) -> Report {
+fn stock_etcd_data_error(member_dir: &MemberDir) -> Report {
     let shown = member_dir.display();
-    if !member_dir.join(DATABASE).exists() {
-        let what = format!("{shown} holds the WAL of stock etcd, but no {DATABASE}");
+    if !member_dir.file(MemberFile::EtcdDatabase).exists() {
+        let what = format!("{shown} holds the WAL of stock etcd, but no snap/db");
         return Kind::STORE.report(what, "nothing was changed: check that its volumes are mounted");
     }
     let what = format!("{shown} holds data of stock etcd");
@@ -62,31 +64,31 @@ fn stock_etcd_data_error(member_dir: &Path) -> Report {
 
 /// Returns the error for a member directory that holds both kat's store and one of stock etcd,
 /// because etcd has run there while kat's marker was missing.
-fn both_stores_error(member_dir: &Path) -> Report {
-    let mut aside = member_dir.with_file_name("stock-etcd");
+fn both_stores_error(member_dir: &MemberDir) -> Report {
+    let mut aside = DataDir::new(member_dir.data_dir().file(DataFile::StockEtcd));
     // The advice must name a directory that has no files of etcd yet.
-    while aside.join(MEMBER).join(ETCD_SNAP_DIR).exists()
-        || aside.join(MEMBER).join(ETCD_WAL_DIR).exists()
+    while aside.member().file(MemberFile::EtcdSnap).exists()
+        || aside.member().file(MemberFile::EtcdWal).exists()
     {
-        aside = with_suffix(&aside, "+");
+        aside = DataDir::new(with_suffix(&aside, "+"));
     }
 
-    let database = quoted(&aside.join(MEMBER).join(DATABASE));
-    let reading = if has_wal(&member_dir.join(ETCD_WAL_DIR)) {
+    let database = quoted(&aside.member().file(MemberFile::EtcdDatabase));
+    let reading = if has_wal(&member_dir.file(MemberFile::EtcdWal)) {
         format!("it serves them with --data-dir {}", quoted(&aside))
     } else {
         format!("etcdutl snapshot restore --skip-hash-check {database}")
     };
 
-    let parts = [ETCD_SNAP_DIR, ETCD_WAL_DIR].map(|name| member_dir.join(name));
+    let parts = [MemberFile::EtcdSnap, MemberFile::EtcdWal].map(|name| member_dir.file(name));
     let parts: Vec<_> = parts.iter().filter(|it| it.is_dir()).map(|it| quoted(it)).collect();
     let parts = parts.join(" ");
-    let target = quoted(&aside.join(MEMBER));
+    let target = quoted(&aside.member());
 
     let what = format!("{} holds both kat's store and one of stock etcd", member_dir.display());
     let why = "stock etcd was started on this directory of kat and made a new, empty store, or its \
                files were copied here. The keys from before are intact in kat's store";
-    let restoring = if member_dir.with_file_name(NODE_RECORD).exists() {
+    let restoring = if member_dir.data_dir().is_of_node() {
         "then run kat-agent snapshot restore FILE"
     } else {
         "restore it into an empty data directory, on every member"

@@ -18,14 +18,14 @@ use std::path::Path;
 use std::sync::Arc;
 use std::thread;
 
-use super::data_dir::{LOG, MEMBER, STATE};
 use super::lock::Lock;
 use super::member::{check_member_files, engines};
+use crate::data_dir::{DataDir, MemberDir, MemberFile};
 use crate::errors::{Kind, Report, damaged, disk};
 use kat_core::engine::segments::SEALED;
 use kat_core::engine::{Damage, Panic, ScratchDir, engine_failure, tolerate};
 use kat_core::replica::{
-    Engines, Identity, LOADER, Options, StoppedMemberData, last_log_entry, read_stopped,
+    Engines, History, Identity, LOADER, Options, StoppedMemberData, last_log_entry, read_stopped,
 };
 use kat_core::store::Reader;
 use kat_proto::etcdserverpb::Member;
@@ -48,6 +48,8 @@ pub struct StoppedMember {
     pub last: (LogIndex, Term),
     /// The member's current term, which may be later than the term of its last entry.
     pub term: Term,
+    /// The fingerprint of how the member's cluster began.
+    pub history: Option<History>,
     /// The temporary directory. It is the last field, so it is removed after the store is closed.
     _copy: ScratchDir,
 }
@@ -55,11 +57,13 @@ pub struct StoppedMember {
 impl StoppedMember {
     /// Opens the store of the stopped member in `data_dir`, in a temporary copy. Blocks for as long
     /// as a start of the member would. Fails if a process is running the member.
-    pub fn open(data_dir: &Path, options: &Options) -> Result<StoppedMember, Report> {
+    pub fn open(data_dir: &DataDir, options: &Options) -> Result<StoppedMember, Report> {
         Lock::check_free(data_dir)?;
-        let place = data_dir.join(MEMBER);
+        let place = data_dir.member();
         check_member_files(&place)?;
-        let place = fs::canonicalize(&place).map_err(|why| disk("read", &place, &why))?;
+        let place = fs::canonicalize(&place)
+            .map(MemberDir::new)
+            .map_err(|why| disk("read", &place, &why))?;
 
         let temporary = env::temp_dir();
         // Unless the member is damaged, the copy is tried again in memory, where it may fit.
@@ -85,10 +89,10 @@ impl StoppedMember {
 /// Runs `work` on a temporary copy of a member's engines, without applying any entry. This blocks.
 /// The caller holds the lock of the directory.
 pub fn with_engines<T>(
-    data_dir: &Path,
+    data_dir: &DataDir,
     work: impl FnOnce(&Engines) -> Result<T, Report>,
 ) -> Result<T, Report> {
-    let place = data_dir.join(MEMBER);
+    let place = data_dir.member();
     check_member_files(&place)?;
     with_engines_beside_etcd(&place, work)
 }
@@ -96,14 +100,15 @@ pub fn with_engines<T>(
 /// Runs `work` like [`with_engines`], for the member directory `place`. That must have a raft log,
 /// and may have files of stock etcd too.
 pub(crate) fn with_engines_beside_etcd<T>(
-    place: &Path,
+    place: &MemberDir,
     work: impl FnOnce(&Engines) -> Result<T, Report>,
 ) -> Result<T, Report> {
-    let place = fs::canonicalize(place).map_err(|why| disk("read", place, &why))?;
-    let copy = copy_engines_to_temp(&place, &[LOG, STATE])
+    let place =
+        fs::canonicalize(place).map(MemberDir::new).map_err(|why| disk("read", place, &why))?;
+    let copy = copy_engines_to_temp(&place, &[MemberFile::Log.name(), MemberFile::Store.name()])
         .map_err(|why| disk("copy files of", &place, &why))?;
 
-    let done = catch(|| work(&engines(copy.path())?));
+    let done = catch(|| work(&engines(&MemberDir::new(copy.path()))?));
     let done = done.unwrap_or_else(|why| Err(engine_failure(&Damage::Io(why))));
     done.map_err(|report| with_member_paths(report, copy.path(), &place))
 }
@@ -111,11 +116,12 @@ pub(crate) fn with_engines_beside_etcd<T>(
 /// Returns the IDs and the members in the member directory `place`, and changes no file there.
 /// This blocks. The caller holds the lock of the directory.
 pub(crate) fn read_members(
-    place: &Path,
+    place: &MemberDir,
     options: &Options,
 ) -> Result<(Identity, Vec<Member>), Report> {
-    let place = fs::canonicalize(place).map_err(|why| disk("read", place, &why))?;
-    let copy = copy_engines_to_temp(&place, &[LOG, STATE])
+    let place =
+        fs::canonicalize(place).map(MemberDir::new).map_err(|why| disk("read", place, &why))?;
+    let copy = copy_engines_to_temp(&place, &[MemberFile::Log.name(), MemberFile::Store.name()])
         .map_err(|why| disk("copy files of", &place, &why))?;
     // `catch` would replace the panic hook of an embedding program.
     let read = tolerate(|| {
@@ -128,10 +134,11 @@ pub(crate) fn read_members(
 /// Reads a member from a temporary copy that is made below `parent`.
 fn copy_and_read_member(
     parent: &Path,
-    place: &Path,
+    place: &MemberDir,
     options: &Options,
 ) -> Result<StoppedMember, Report> {
-    let copy = copy_engine_files(parent, place, &[LOG, STATE]);
+    let copy =
+        copy_engine_files(parent, place, &[MemberFile::Log.name(), MemberFile::Store.name()]);
     let copy = copy.map_err(|why| disk("copy files of", place, &why))?;
     let path = copy.path().to_owned();
     let read = catch(|| read_member_copy(copy, options))
@@ -147,12 +154,13 @@ pub(super) fn temp_dir_full_error(temporary: &Path) -> Report {
 }
 
 fn read_member_copy(copy: ScratchDir, options: &Options) -> Result<StoppedMember, Report> {
-    let engines = engines(copy.path())?;
+    let engines = engines(&MemberDir::new(copy.path()))?;
+    let history = History::read_from_log(&*engines.log);
     let last = last_log_entry(&*engines.log).map_err(damaged)?;
     let StoppedMemberData { reader, identity, term } =
         read_stopped(&engines, &options.store).map_err(|why| why.report(copy.path()))?;
     drop(engines);
-    Ok(StoppedMember { reader, identity, last, term, _copy: copy })
+    Ok(StoppedMember { reader, identity, last, term, history, _copy: copy })
 }
 
 /// Runs `work`, and returns the message of a panic as an error. The engine panics when it reads
@@ -175,7 +183,7 @@ pub fn catch<T>(work: impl FnOnce() -> T) -> Result<T, String> {
 }
 
 /// Replaces the temporary copy's path in an error by the path of the member's own files.
-fn with_member_paths(report: Report, copy: &Path, place: &Path) -> Report {
+fn with_member_paths(report: Report, copy: &Path, place: &MemberDir) -> Report {
     let copy = copy.display().to_string();
     let place = place.display().to_string();
     let why = report.why.map(|why| why.replace(&copy, &place));
@@ -184,14 +192,14 @@ fn with_member_paths(report: Report, copy: &Path, place: &Path) -> Report {
 
 /// Makes a temporary copy of the named `engines` with [`copy_engine_files`], in the system's
 /// temporary directory or else in `/dev/shm`: a container may have no temporary directory.
-pub(super) fn copy_engines_to_temp(place: &Path, engines: &[&str]) -> io::Result<ScratchDir> {
+pub(super) fn copy_engines_to_temp(place: &MemberDir, engines: &[&str]) -> io::Result<ScratchDir> {
     copy_engine_files(&env::temp_dir(), place, engines)
         .or_else(|_| copy_engine_files(Path::new(SHARED_MEMORY_DIR), place, engines))
 }
 
 /// Makes a temporary directory with links to the immutable files of the named engines, and copies
 /// of their other files. Files that stock etcd has left are skipped, because they may be large.
-fn copy_engine_files(parent: &Path, place: &Path, engines: &[&str]) -> io::Result<ScratchDir> {
+fn copy_engine_files(parent: &Path, place: &MemberDir, engines: &[&str]) -> io::Result<ScratchDir> {
     let copy = ScratchDir::create_in(parent)?;
 
     for engine in fs::read_dir(place)? {
@@ -199,7 +207,8 @@ fn copy_engine_files(parent: &Path, place: &Path, engines: &[&str]) -> io::Resul
         let name = engine.file_name().to_string_lossy().into_owned();
         let kind = name.split_once('.').map_or(&*name, |(kind, _generation)| kind);
         // Every generation of a store is copied, but of the log only the one without a suffix.
-        let is_wanted = engines.contains(&kind) && (kind != LOG || name == LOG);
+        let is_wanted = engines.contains(&kind)
+            && (kind != MemberFile::Log.name() || name == MemberFile::Log.name());
         if !is_wanted || !engine.path().is_dir() {
             continue;
         }
@@ -257,13 +266,13 @@ pub(super) mod tests {
     fn reading_a_stopped_member_changes_no_file() {
         let folder = tempfile::tempdir().unwrap();
         let origin = Origin::alone("a", vec!["http://a:1".into()], "t");
-        create(folder.path(), &origin).unwrap();
+        create(&DataDir::new(folder.path()), &origin).unwrap();
         // Left by stock etcd, whose store was taken over.
         let imported = folder.path().join("member/snap.imported");
         fs::create_dir(&imported).unwrap();
         fs::write(imported.join("db"), "large").unwrap();
         let before = contents(folder.path());
-        let member = StoppedMember::open(folder.path(), &options()).unwrap();
+        let member = StoppedMember::open(&DataDir::new(folder.path()), &options()).unwrap();
         assert_eq!(member.last, (LogIndex(1), Term(1)));
         assert_eq!(member.reader.revision(), 1);
         assert_eq!(member.reader.members()[0].id, origin.identity.member.0);
@@ -277,14 +286,15 @@ pub(super) mod tests {
     #[test]
     fn damaged_data_is_an_error_that_names_the_file() {
         let folder = tempfile::tempdir().unwrap();
-        create(folder.path(), &Origin::alone("a", vec!["http://a:1".into()], "t")).unwrap();
+        create(&DataDir::new(folder.path()), &Origin::alone("a", vec!["http://a:1".into()], "t"))
+            .unwrap();
         let files = contents(&folder.path().join("member/state"));
         let table =
             files.keys().find(|path| path.extension().is_some_and(|end| end == SST_FILE_EXTENSION));
         let (table, bytes) = files.get_key_value(table.unwrap()).unwrap();
         let damaged: Vec<_> = bytes.iter().map(|byte| byte ^ 1).collect();
         fs::write(table, &damaged).unwrap();
-        let report = StoppedMember::open(folder.path(), &options()).err().unwrap();
+        let report = StoppedMember::open(&DataDir::new(folder.path()), &options()).err().unwrap();
         assert_eq!(report.exit, 11, "{report}");
         let place = folder.path().canonicalize().unwrap().display().to_string();
         assert!(report.to_string().contains(&place), "{report}");

@@ -11,6 +11,7 @@ use tokio::net::TcpListener;
 
 use super::member::{Member, create, replica_options, transport};
 use super::origin::Origin;
+use crate::data_dir::DataDir;
 use kat_wire::api;
 
 /// The timeout of a request that must succeed, even on a loaded machine.
@@ -26,13 +27,13 @@ pub(crate) fn origin(is_compatible: bool) -> Origin {
 /// listeners and no background tasks. The directory must outlive the member.
 pub(super) async fn open_member(origin: &Origin) -> (TempDir, Member) {
     let folder = tempfile::tempdir().unwrap();
-    create(folder.path(), origin).unwrap();
+    create(&DataDir::new(folder.path()), origin).unwrap();
 
     let api = api::Options::default();
     let mut options = replica_options(&api, 0);
     options.timings.request_timeout = REQUEST_TIMEOUT;
     let peers = transport(None, None).unwrap();
-    let member = Member::open(folder.path(), &options, api, peers).unwrap();
+    let member = Member::open(&DataDir::new(folder.path()), &options, api, peers).unwrap();
 
     member.replica().ready().await.unwrap();
     (folder, member)

@@ -4,25 +4,21 @@
 //! may either set of files be discarded: etcd's before `snap` is exchanged, and kat's after that.
 //! The entry point of Bitnami's older images depends on two files of its own, which are corrected.
 
-use std::fs::{self, DirBuilder, File};
+use std::fs::{DirBuilder, File};
 use std::io::{self, BufWriter, Write as _};
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
 use super::files::{
-    FREE_SPACE_MARGIN_BYTES, MIGRATE_BACK_FILE, MigrationPaths, QUOTA_RECORD_FILE, STAGED_SNAP_DIR,
-    WAL_DIR_RECORD_FILE, fsync_directory, remove_if_exists, require_free_space,
+    FREE_SPACE_MARGIN_BYTES, MigrationPaths, fsync_directory, remove_if_exists, require_free_space,
 };
 use super::quota::{self, QuotaExcess};
 use super::takeover;
 use super::wal_owner::{find_owner, is_written_by};
+use crate::data_dir::{DataDir, DataFile, MemberDir, MemberFile, marker, refuse_node, wal_files};
 use crate::errors::{Failure, Kind, Report, damaged, disk};
-use crate::member::repair::{PEERS, RECORD, SCRUB_RESULT_FILE};
-use crate::member::{
-    ETCD_WAL_DIR, LOCK, LOG, Lock, REVISION_TIMES, STATE, marker, refuse_node, wal_files,
-    with_engines, with_engines_beside_etcd,
-};
+use crate::member::{Lock, with_engines, with_engines_beside_etcd};
 use kat_core::engine::{pinned, synced};
 use kat_core::replica::stock::{EtcdExport, NoWayBack};
 use kat_core::replica::{Engines, Identity};
@@ -49,14 +45,14 @@ pub struct RevertedMember {
 
 /// Converts a data directory back to etcd's format. Returns `None` if it was etcd's already. This
 /// blocks.
-pub fn back(data_dir: &Path, wal_dir: Option<&Path>) -> Result<Option<RevertedMember>, Failure> {
+pub fn back(data_dir: &DataDir, wal_dir: Option<&Path>) -> Result<Option<RevertedMember>, Failure> {
     refuse_node(data_dir).map_err(|_node| cannot_revert_error(&NoWayBack::Finished))?;
     let mut files = MigrationPaths::new(data_dir, wal_dir);
     // `MIGRATE_BACK_FILE` exists while an earlier run is incomplete, which this run then continues.
-    if files.belongs_to_etcd() && !files.exists(MIGRATE_BACK_FILE) {
+    if files.belongs_to_etcd() && !files.exists(MemberFile::GoingBack) {
         return Ok(None);
     }
-    if !files.exists(LOG) && !files.exists(MIGRATE_BACK_FILE) {
+    if !files.exists(MemberFile::Log) && !files.exists(MemberFile::GoingBack) {
         let what = format!("{} holds no member", data_dir.display());
         return Err(Kind::NO_CLUSTER.report(what, "name etcd's --data-dir").into());
     }
@@ -64,7 +60,7 @@ pub fn back(data_dir: &Path, wal_dir: Option<&Path>) -> Result<Option<RevertedMe
     files.refuse_diverged()?;
 
     if wal_dir.is_none()
-        && let Some(known) = files.read_recorded_path(WAL_DIR_RECORD_FILE)
+        && let Some(known) = files.read_recorded_path(MemberFile::WalDir)
     {
         if !known.parent().is_some_and(Path::is_dir) {
             let what = format!("the member's --wal-dir is {}, which is not here", known.display());
@@ -81,7 +77,7 @@ pub fn back(data_dir: &Path, wal_dir: Option<&Path>) -> Result<Option<RevertedMe
     takeover::complete_committed_takeover(&files)?;
     let mut returned = None;
     // This refuses a directory with both stores, so `snap/db` can only appear by the exchange.
-    if !files.has_etcd_database() || files.exists(LOG) {
+    if !files.has_etcd_database() || files.exists(MemberFile::Log) {
         let converted =
             with_engines(data_dir, |engines| convert_to_etcd_format(&files, &export(engines)?));
         // This discards etcd's files after a failure, and kat's after a success.
@@ -90,7 +86,7 @@ pub fn back(data_dir: &Path, wal_dir: Option<&Path>) -> Result<Option<RevertedMe
         resumed?;
     }
     // etcd warns of files that it does not know.
-    remove_if_exists(&data_dir.join(LOCK))?;
+    remove_if_exists(&data_dir.file(DataFile::Lock))?;
     drop(lock);
     Ok(returned)
 }
@@ -119,9 +115,9 @@ fn convert_to_etcd_format(
     require_free_space(member_dir, database + FREE_SPACE_MARGIN_BYTES)?;
     let absolute = std::path::absolute(wal_dir).unwrap_or_else(|_| wal_dir.clone());
     // This file comes first, so that the next run can clean up after an interruption.
-    files.write_synced_file(MIGRATE_BACK_FILE, absolute.as_os_str().as_bytes())?;
+    files.write_synced_file(MemberFile::GoingBack, absolute.as_os_str().as_bytes())?;
     let owner = FileOwner::of_path(member_dir)?;
-    let snap = files.member_path(STAGED_SNAP_DIR);
+    let snap = files.member_path(MemberFile::SnapForEtcd);
     let (index, term) = member.position();
     owner.create_directory(&snap)?;
     owner.create_file(&snap.join("db"), |file| Ok(member.write_database(file)?))?;
@@ -134,7 +130,7 @@ fn convert_to_etcd_format(
     owner.create_directory(wal_dir)?;
     owner.create_file(&wal_dir.join(FIRST_WAL_FILE), |file| member.write_wal(file))?;
     correct_bitnami_files(member_dir, member.identity())?;
-    marker::replace_marker_with(member_dir, STAGED_SNAP_DIR)
+    marker::replace_marker_with(member_dir, MemberFile::SnapForEtcd)
         .map_err(|why| disk("rename", &snap, &why))?;
     let identity = member.identity();
     let cluster_version = member.cluster_version().cloned();
@@ -150,49 +146,46 @@ fn convert_to_etcd_format(
 /// Corrects two files of the entry point script in Bitnami's image. The script updates the member
 /// named in `member_id`, and deletes the data if `member_removal.log` records a removal, but the
 /// member may have rejoined since under another ID.
-fn correct_bitnami_files(member_dir: &Path, identity: Identity) -> Result<(), Report> {
-    let recorded = member_dir.with_file_name("member_id");
+fn correct_bitnami_files(member_dir: &MemberDir, identity: Identity) -> Result<(), Report> {
+    let data_dir = member_dir.data_dir();
+    let recorded = data_dir.file(DataFile::BitnamiMemberId);
     if !recorded.is_file() {
         return Ok(());
     }
     let written = synced::write(&recorded, identity.member.to_string().as_bytes(), 0o644);
     written.map_err(|why| disk("write", &recorded, &why))?;
-    let data_dir = member_dir.parent().unwrap_or(member_dir);
     let removal = data_dir.with_file_name("member_removal.log");
     synced::remove_file(&removal).map_err(|why| disk("remove", &removal, &why))
 }
 
 /// Completes an interrupted `migrate back` that was committed, and discards one that was not.
 pub(super) fn recover_interrupted_revert(files: &MigrationPaths) -> Result<(), Report> {
-    if !files.exists(MIGRATE_BACK_FILE) {
+    if !files.exists(MemberFile::GoingBack) {
         return Ok(());
     }
     // The command may have seen the WAL directory under another path than the member does.
-    let written = files.read_recorded_path(MIGRATE_BACK_FILE);
+    let written = files.read_recorded_path(MemberFile::GoingBack);
     let wal_dirs = written.iter().flat_map(|recorded| [recorded, &files.wal_dir]);
     let mut wal_dirs = wal_dirs.filter(|directory| directory.is_dir());
 
     // The conversion is committed once etcd's database is in place, so kat's files can go.
     if files.has_etcd_database() {
-        let entries = fs::read_dir(&files.member_dir).into_iter().flatten().flatten();
-        let mut stores =
-            entries.filter(|it| it.file_name().as_bytes().starts_with(STATE.as_bytes()));
-        stores.try_for_each(|store| remove_if_exists(&store.path()))?;
-        remove_if_exists(&files.member_path(LOG))?;
+        files.member_dir.stores().iter().try_for_each(|store| remove_if_exists(store))?;
+        remove_if_exists(&files.member_path(MemberFile::Log))?;
         let side_files = [
-            WAL_DIR_RECORD_FILE,
-            QUOTA_RECORD_FILE,
-            REVISION_TIMES,
-            SCRUB_RESULT_FILE,
-            PEERS,
-            RECORD,
-            LOCK,
+            MemberFile::WalDir,
+            MemberFile::Quota,
+            MemberFile::RevisionTimes,
+            MemberFile::Scrub,
+            MemberFile::Peers,
+            MemberFile::Repairs,
+            MemberFile::Lock,
         ];
-        side_files.iter().try_for_each(|name| remove_if_exists(&files.member_path(name)))?;
+        side_files.iter().try_for_each(|name| remove_if_exists(&files.member_path(*name)))?;
 
         // A directory without the new WAL may hold what another member's takeover has kept.
         let wal_dir = wal_dirs.find(|directory| directory.join(FIRST_WAL_FILE).exists());
-        let wal_dir = wal_dir.cloned().unwrap_or_else(|| files.member_path(ETCD_WAL_DIR));
+        let wal_dir = wal_dir.cloned().unwrap_or_else(|| files.member_path(MemberFile::EtcdWal));
         remove_placeholders(files, &wal_dir)?;
         MigrationPaths { wal_dir, ..files.clone() }.remove_old_etcd_files()?;
     } else {
@@ -201,15 +194,15 @@ pub(super) fn recover_interrupted_revert(files: &MigrationPaths) -> Result<(), R
             remove_unfinished_wal(&files.member_dir, wal_dir)?;
         }
     }
-    remove_if_exists(&files.member_path(STAGED_SNAP_DIR))?;
+    remove_if_exists(&files.member_path(MemberFile::SnapForEtcd))?;
     fsync_directory(&files.member_dir)?;
-    remove_if_exists(&files.member_path(MIGRATE_BACK_FILE))?;
+    remove_if_exists(&files.member_path(MemberFile::GoingBack))?;
     fsync_directory(&files.member_dir)
 }
 
 /// Removes kat's placeholders, of which etcd warns, and `member/wal` if etcd does not use it.
 fn remove_placeholders(files: &MigrationPaths, wal_dir: &Path) -> Result<(), Report> {
-    let own_wal_dir = files.member_path(ETCD_WAL_DIR);
+    let own_wal_dir = files.member_path(MemberFile::EtcdWal);
     for directory in [wal_dir, &own_wal_dir] {
         let removed = marker::remove_wal_placeholder(directory);
         removed.map_err(|why| disk("remove a file from", directory, &why))?;
@@ -219,7 +212,7 @@ fn remove_placeholders(files: &MigrationPaths, wal_dir: &Path) -> Result<(), Rep
 }
 
 /// Removes the WAL that an interrupted `migrate back` has written into `wal_dir`, if any.
-fn remove_unfinished_wal(member_dir: &Path, wal_dir: &Path) -> Result<(), Report> {
+fn remove_unfinished_wal(member_dir: &MemberDir, wal_dir: &Path) -> Result<(), Report> {
     // The path may be mistyped, or lead elsewhere on this machine. Every member's first file has
     // this name, and members of two clusters can even have the same IDs.
     let path = wal_dir.join(FIRST_WAL_FILE);
@@ -241,7 +234,7 @@ fn refuse_foreign_wal(files: &MigrationPaths) -> Result<(), Report> {
 /// Runs `work` on the export of a temporary copy of the member. The member directory may still have
 /// the WAL of an interrupted run or takeover, which is what the callers examine.
 fn with_export<T>(
-    member_dir: &Path,
+    member_dir: &MemberDir,
     work: impl FnOnce(&EtcdExport) -> Result<T, Report>,
 ) -> Result<T, Report> {
     with_engines_beside_etcd(member_dir, |engines| work(&export(engines)?))

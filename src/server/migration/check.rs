@@ -5,8 +5,9 @@ use std::path::Path;
 use super::files::{MigrationPaths, require_free_space};
 use super::others::{self, TlsFiles};
 use super::plan::{TakeoverPlan, estimate_takeover_seconds};
+use crate::data_dir::{DataDir, MemberFile};
 use crate::errors::{Failure, Kind, Report};
-use crate::member::{LOG, catch, transport};
+use crate::member::{catch, transport};
 use kat_core::engine::free_bytes;
 use kat_core::replica::Identity;
 use kat_core::store::stock::Limits;
@@ -32,7 +33,7 @@ pub struct TakeoverCheck {
 
 /// Checks the data directory of a stopped etcd, and queries the other members. This blocks.
 pub async fn check(
-    data_dir: &Path,
+    data_dir: &DataDir,
     wal_dir: Option<&Path>,
     tls: &TlsFiles,
 ) -> Result<TakeoverCheck, Failure> {
@@ -40,7 +41,7 @@ pub async fn check(
     let limits = Limits { learners_max: u32::MAX, ..Limits::default() };
     let Some(plan) = catch_read_panic(|| TakeoverPlan::from_data_dir(data_dir, wal_dir, limits))?
     else {
-        let (what, fix) = if MigrationPaths::new(data_dir, wal_dir).exists(LOG) {
+        let (what, fix) = if MigrationPaths::new(data_dir, wal_dir).exists(MemberFile::Log) {
             ("belongs to kat already", "there is nothing to take over")
         } else {
             ("holds no database of etcd", "name etcd's --data-dir, which contains member/")

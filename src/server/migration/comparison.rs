@@ -15,11 +15,9 @@ use std::time::Duration;
 use futures::future::join_all;
 use tokio::time::{Instant, sleep};
 
-use super::files::{
-    DIVERGED_MARKER_FILE, MigrationPaths, QUOTA_RECORD_FILE, WAL_DIR_RECORD_FILE, diverged_error,
-    remove_if_exists,
-};
+use super::files::{MigrationPaths, diverged_error, remove_if_exists};
 use super::{agreement, quota};
+use crate::data_dir::{DataDir, MemberFile};
 use crate::errors::Report;
 use crate::member::{cannot_catch_up, raise_corrupt};
 use kat_core::replica::Replica;
@@ -47,7 +45,7 @@ const FINISH_REMINDER_INTERVAL: Duration = Duration::from_secs(3600);
 pub(crate) async fn supervise_migration(
     replica: &Replica,
     peers: &Transport,
-    data_dir: &Path,
+    data_dir: &DataDir,
     wal_dir: Option<&Path>,
 ) -> Report {
     tokio::select! {
@@ -76,7 +74,7 @@ async fn monitor_migration_phase(
             why = compare_until_diverged(replica, peers) => {
                 tracing::error!(event = "migration_diverged", why, "this member has diverged");
                 let marked =
-                    files.write_synced_file(DIVERGED_MARKER_FILE, format!("{why}\n").as_bytes());
+                    files.write_synced_file(MemberFile::Diverged, format!("{why}\n").as_bytes());
                 return marked.err().unwrap_or_else(|| diverged_error(&why));
             }
             () = agreement::monitor_peer_metadata(replica, peers) => {}
@@ -96,8 +94,8 @@ async fn monitor_migration_phase(
     let removing = run_blocking(move || {
         let _wal = wal?;
         files.remove_old_etcd_files()?;
-        remove_if_exists(&files.member_path(WAL_DIR_RECORD_FILE))?;
-        remove_if_exists(&files.member_path(QUOTA_RECORD_FILE))
+        remove_if_exists(&files.member_path(MemberFile::WalDir))?;
+        remove_if_exists(&files.member_path(MemberFile::Quota))
     });
     if let Ok(Err(Report { what, why, .. })) = removing.await {
         tracing::warn!(why, "the old files of etcd stay: {what}");

@@ -13,37 +13,37 @@ use jiff::Timestamp;
 
 use super::files::MigrationPaths;
 use super::plan::{TakeoverPlan, read_etcd_wal};
+use crate::data_dir::{DataDir, DataFile, Kept, MemberFile};
 use crate::errors::{Kind, Report, disk, quoted};
-use crate::member::{ETCD_SNAP_DIR, ETCD_WAL_DIR, LOCK, LOST_AND_FOUND, MEMBER, read_members};
-use kat_core::engine::{pinned, synced};
+use crate::member::read_members;
 use kat_core::replica::Options;
 use kat_core::store::stock::Limits;
 
-/// The prefix of the directories that keep the old members.
-const REPLACED_PREFIX: &str = "replaced";
-const STAGED_DIR: &str = "replaced.new";
-
 /// Whether a data directory has the stores of both kat and etcd, or a half-moved one of kat.
-pub(crate) fn may_have_copied_restore(data_dir: &Path) -> bool {
+pub(crate) fn may_have_copied_restore(data_dir: &DataDir) -> bool {
     let files = MigrationPaths::new(data_dir, None);
-    files.has_etcd_database() && (files.exists(STAGED_DIR) || !files.belongs_to_etcd())
+    files.has_etcd_database() && (is_decided(data_dir) || !files.belongs_to_etcd())
+}
+
+/// Returns whether an earlier start has begun to set the member aside.
+fn is_decided(data_dir: &DataDir) -> bool {
+    data_dir.unfinished_dir(Kept::Overwritten, "").exists()
 }
 
 /// Sets kat's member aside, if etcd's files beside it are an intact restore. This blocks. The
 /// caller holds the lock of the directory.
 pub(crate) fn set_aside_for_copied_restore(
-    data_dir: &Path,
+    data_dir: &DataDir,
     wal_dir: Option<&Path>,
     options: &Options,
     limits: Limits,
 ) -> Result<(), Report> {
     let files = MigrationPaths::new(data_dir, wal_dir);
-    let time = Timestamp::now().strftime("%Y%m%dT%H%M%S%.3fZ");
-    let aside = files.member_path(&format!("{REPLACED_PREFIX}-{time}"));
+    let time = Timestamp::now().strftime("%Y%m%dT%H%M%S%.3fZ").to_string();
+    let aside = data_dir.kept_dir(Kept::Overwritten, &time);
     let parts = list_own_parts(&files).map_err(|why| disk("read", &files.member_dir, &why))?;
 
-    // If the staged directory exists, an earlier start has made these checks and decided.
-    if !files.exists(STAGED_DIR) {
+    if !is_decided(data_dir) {
         // Other files of etcd are refused when the member opens, with their own advice.
         if !read_etcd_wal(&files).is_ok_and(|log| log.is_restored()) {
             return Ok(());
@@ -67,7 +67,8 @@ pub(crate) fn set_aside_for_copied_restore(
         }
     }
 
-    move_parts(&files, &parts, &aside)
+    data_dir
+        .set_aside(Kept::Overwritten, &time, &parts)
         .map_err(|why| disk("set the old store aside in", &files.member_dir, &why))?;
     let path = aside.display().to_string();
     let text = "a restored directory was copied over this member: its old store is set aside";
@@ -81,8 +82,14 @@ fn list_own_parts(files: &MigrationPaths) -> io::Result<Vec<PathBuf>> {
     for entry in files.member_dir.read_dir()? {
         let entry = entry?;
         let name = entry.file_name().to_string_lossy().into_owned();
-        let stays = [ETCD_SNAP_DIR, ETCD_WAL_DIR, LOCK, LOST_AND_FOUND].contains(&&*name)
-            || name.starts_with(REPLACED_PREFIX)
+        let stays = [
+            MemberFile::EtcdSnap.name(),
+            MemberFile::EtcdWal.name(),
+            MemberFile::Lock.name(),
+            DataFile::LostAndFound.name(),
+        ]
+        .contains(&&*name)
+            || Kept::Overwritten.has_name(&name)
             || files.wal_dir.starts_with(entry.path());
         if !stays {
             parts.push(entry.path());
@@ -92,28 +99,15 @@ fn list_own_parts(files: &MigrationPaths) -> io::Result<Vec<PathBuf>> {
     Ok(parts)
 }
 
-fn move_parts(files: &MigrationPaths, parts: &[PathBuf], aside: &Path) -> io::Result<()> {
-    let staged = files.member_path(STAGED_DIR);
-    let target = staged.join(MEMBER);
-    pinned::create_dir_all(&target)?;
-    synced::sync_directory(&staged)?;
-    synced::sync_directory(&files.member_dir)?;
-
-    for part in parts {
-        synced::rename(part, &target.join(part.file_name().unwrap_or_default()))?;
-    }
-    synced::rename(&staged, aside)
-}
-
 /// Returns the error for a copied restore that kat does not finish by itself, with the commands
 /// that keep either store.
 fn unfinished_restore_error(
     files: &MigrationPaths,
     parts: &[PathBuf],
-    aside: &Path,
+    aside: &DataDir,
     why: &str,
 ) -> Report {
-    let target = quoted(&aside.join(MEMBER));
+    let target = quoted(&aside.member());
     let move_aside = |paths: &[PathBuf]| {
         let paths = Vec::from_iter(paths.iter().filter(|it| it.exists()).map(|it| quoted(it)));
         format!("mkdir -p {target} && mv {} {target}", paths.join(" "))
@@ -125,7 +119,9 @@ fn unfinished_restore_error(
          same snapshot. Before you start this one, move its old store aside:\n{}\n\
          To keep the old keys instead, move the restored files aside:\n{}",
         move_aside(parts),
-        move_aside(&[ETCD_SNAP_DIR, ETCD_WAL_DIR].map(|name| files.member_path(name))),
+        move_aside(
+            &[MemberFile::EtcdSnap, MemberFile::EtcdWal].map(|name| files.member_path(name))
+        ),
     );
     Kind::STORE.report(&what, fix).because(format!("{what}, and {why}"))
 }

@@ -5,10 +5,10 @@ use std::fs;
 use std::os::unix::ffi::OsStringExt as _;
 use std::path::{Path, PathBuf};
 
-use crate::errors::{Kind, Report, disk, quoted};
-use crate::member::{
-    ETCD_WAL_DIR, IMPORT, LOG, MEMBER, is_mount_point, marker, pin_existing_directories,
+use crate::data_dir::{
+    DataDir, Kept, MemberDir, MemberFile, is_mount_point, marker, pin_existing_directories,
 };
+use crate::errors::{Kind, Report, disk, quoted};
 use kat_core::engine::free_bytes;
 use kat_core::engine::pinned::{self, Pin};
 use kat_core::engine::synced::{self, DEFAULT_MODE};
@@ -16,41 +16,21 @@ use kat_proto::paths::unless_missing;
 use kat_proto::small_file::{self, CONFIG_BYTES_MAX};
 use kat_proto::units::size;
 
-/// The name of etcd's `snap` directory after a takeover.
-pub(super) const IMPORTED_SNAP_DIR: &str = "snap.imported";
-/// The name of etcd's WAL directory after a takeover, and the extension of WAL files left in place.
-pub(super) const IMPORTED_WAL_NAME: &str = "wal.imported";
-/// The name under which `migrate back` writes etcd's new `snap` directory. Once that directory is
-/// renamed into place, kat's marker directory has this name.
-pub(super) const STAGED_SNAP_DIR: &str = "snap.back";
-/// The file that exists while `migrate back` is incomplete. It holds the path of the new WAL's
-/// directory.
-pub(super) const MIGRATE_BACK_FILE: &str = "back";
-/// The file that records a member's `--wal-dir` until the migration is finished, for `migrate
-/// back`.
-pub(super) const WAL_DIR_RECORD_FILE: &str = "wal-dir";
-/// The file that records a member's quota, in bytes, until the migration is finished, for `migrate
-/// back`.
-pub(super) const QUOTA_RECORD_FILE: &str = "quota";
-/// The file whose presence records that the store's hash differs from that of the stock etcd
-/// members. It holds a description of the difference.
-pub(super) const DIVERGED_MARKER_FILE: &str = "diverged";
-
 /// The disk space, in bytes, that must stay free after a conversion, for the first writes.
 pub(super) const FREE_SPACE_MARGIN_BYTES: u64 = 32 << 20;
 
 /// The member directory and the WAL directory that a migration works in.
 #[derive(Clone, Debug)]
 pub(super) struct MigrationPaths {
-    pub(super) member_dir: PathBuf,
+    pub(super) member_dir: MemberDir,
     /// etcd's `--wal-dir`, or its default.
     pub(super) wal_dir: PathBuf,
 }
 
 impl MigrationPaths {
-    pub(super) fn new(data_dir: &Path, wal_dir: Option<&Path>) -> MigrationPaths {
-        let member_dir = data_dir.join(MEMBER);
-        let wal_dir = wal_dir.map_or_else(|| member_dir.join(ETCD_WAL_DIR), Path::to_owned);
+    pub(super) fn new(data_dir: &DataDir, wal_dir: Option<&Path>) -> MigrationPaths {
+        let member_dir = data_dir.member();
+        let wal_dir = wal_dir.map_or_else(|| member_dir.file(MemberFile::EtcdWal), Path::to_owned);
         MigrationPaths { member_dir, wal_dir }
     }
 
@@ -58,22 +38,23 @@ impl MigrationPaths {
     /// The default `member/wal` needs no pin of its own, unless it is a link or a mount point.
     pub(super) fn pin_wal_dir(&self) -> Result<Vec<Pin>, Report> {
         let path = &self.wal_dir;
-        let stays =
-            *path != self.member_path(ETCD_WAL_DIR) || path.is_symlink() || is_mount_point(path);
+        let stays = *path != self.member_path(MemberFile::EtcdWal)
+            || path.is_symlink()
+            || is_mount_point(path);
         pin_existing_directories(stays.then_some(&**path).as_slice())
     }
 
     /// Returns a path in the member's directory.
-    pub(super) fn member_path(&self, name: &str) -> PathBuf {
-        self.member_dir.join(name)
+    pub(super) fn member_path(&self, name: MemberFile) -> PathBuf {
+        self.member_dir.file(name)
     }
 
-    pub(super) fn exists(&self, name: &str) -> bool {
+    pub(super) fn exists(&self, name: MemberFile) -> bool {
         self.member_path(name).exists()
     }
 
     pub(super) fn has_etcd_database(&self) -> bool {
-        marker::has_etcd_database(&self.member_path(marker::ETCD_SNAP_DIR))
+        marker::has_etcd_database(&self.member_path(MemberFile::EtcdSnap))
     }
 
     /// Returns whether the data directory belongs to stock etcd: it has etcd's database, and either
@@ -81,19 +62,21 @@ impl MigrationPaths {
     /// beside etcd's must not be discarded.
     pub(super) fn belongs_to_etcd(&self) -> bool {
         self.has_etcd_database()
-            && (!self.exists(LOG) || self.exists(IMPORT) || self.exists(MIGRATE_BACK_FILE))
+            && (!self.exists(MemberFile::Log)
+                || self.exists(MemberFile::Import)
+                || self.exists(MemberFile::GoingBack))
     }
 
     /// Reads the path that is recorded in the file `name` of the member's directory. Returns `None`
     /// if the file is missing or empty.
-    pub(super) fn read_recorded_path(&self, name: &str) -> Option<PathBuf> {
+    pub(super) fn read_recorded_path(&self, name: MemberFile) -> Option<PathBuf> {
         let bytes = small_file::read(self.member_path(name), CONFIG_BYTES_MAX).ok()?;
         (!bytes.is_empty()).then(|| OsString::from_vec(bytes).into())
     }
 
     /// Writes the small file `name` in the member's directory, and fsyncs the file and the
     /// directory.
-    pub(super) fn write_synced_file(&self, name: &str, content: &[u8]) -> Result<(), Report> {
+    pub(super) fn write_synced_file(&self, name: MemberFile, content: &[u8]) -> Result<(), Report> {
         let path = self.member_path(name);
         let written = synced::write(&path, content, DEFAULT_MODE);
         written.map_err(|why| disk("write", &path, &why))?;
@@ -102,21 +85,21 @@ impl MigrationPaths {
 
     /// Fails if the member's store was found to differ from that of the stock etcd members.
     pub(super) fn refuse_diverged(&self) -> Result<(), Report> {
-        if !self.exists(DIVERGED_MARKER_FILE) {
+        if !self.exists(MemberFile::Diverged) {
             return Ok(());
         }
-        let why = small_file::read_text(self.member_path(DIVERGED_MARKER_FILE), CONFIG_BYTES_MAX);
+        let why = small_file::read_text(self.member_path(MemberFile::Diverged), CONFIG_BYTES_MAX);
         Err(diverged_error(why.unwrap_or_default().trim()))
     }
 
     /// Removes the files that etcd had before the takeover.
     pub(super) fn remove_old_etcd_files(&self) -> Result<(), Report> {
-        remove_if_exists(&self.member_path(IMPORTED_SNAP_DIR))?;
-        remove_if_exists(&self.member_path(IMPORTED_WAL_NAME))?;
-        for directory in [&self.wal_dir, &self.member_path(ETCD_WAL_DIR)] {
+        remove_if_exists(&self.member_path(MemberFile::ImportedSnap))?;
+        remove_if_exists(&self.member_path(MemberFile::ImportedWal))?;
+        for directory in [&self.wal_dir, &self.member_path(MemberFile::EtcdWal)] {
             let entries = fs::read_dir(directory).into_iter().flatten().flatten();
             for entry in entries {
-                if entry.file_name().to_string_lossy().ends_with(IMPORTED_WAL_NAME) {
+                if entry.file_name().to_string_lossy().ends_with(MemberFile::ImportedWal.name()) {
                     remove_if_exists(&entry.path())?;
                 }
             }
@@ -153,9 +136,9 @@ pub(super) fn require_free_space(path: &Path, needed: u64) -> Result<(), Report>
 
     let mut fix = "nothing was changed: free space there, and try again".to_owned();
     // No status can name the stores that restores have replaced, because the member is down.
-    let beside = path.with_file_name("").read_dir().into_iter().flatten().flatten();
-    for old in beside.filter(|it| it.file_name().to_string_lossy().starts_with("member-old-")) {
-        fix += &format!("; you can move the earlier store {} to another disk", quoted(&old.path()));
+    let kept = MemberDir::new(path).data_dir().kept_files();
+    for old in kept.iter().filter(|kept| kept.kind == Kept::Former) {
+        fix += &format!("; you can move the earlier store {} to another disk", quoted(&old.path));
     }
 
     let path = path.display();

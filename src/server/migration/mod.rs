@@ -9,7 +9,7 @@
 //! ```
 //!
 //! `member/snap` decides who owns a data directory. With a database in it, the directory is etcd's.
-//! With kat's marker (`member/marker.rs`) it is kat's, and stock etcd refuses to start. Each
+//! With kat's marker (`data_dir/marker.rs`) it is kat's, and stock etcd refuses to start. Each
 //! direction writes the new files beside the old ones, and then exchanges `snap` in one rename. A
 //! crash before that leaves files that the next attempt discards; after it, the next start or
 //! command completes the clean-up.

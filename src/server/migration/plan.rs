@@ -9,8 +9,8 @@ use rustix::fs::{FlockOperation, fcntl_lock, flock};
 use rustix::io::Errno;
 
 use super::files::{FREE_SPACE_MARGIN_BYTES, MigrationPaths, require_free_space};
+use crate::data_dir::{DataDir, MemberFile, wal_files};
 use crate::errors::{Kind, Report, disk, quoted};
-use crate::member::{DATABASE, ETCD_SNAP_DIR, ETCD_WAL_DIR, wal_files};
 use kat_core::engine::free_bytes;
 use kat_core::replica::Identity;
 use kat_core::replica::stock::{
@@ -52,7 +52,7 @@ impl TakeoverPlan {
     /// Locks and verifies the files of a stopped etcd in `data_dir`, and plans their takeover.
     /// Returns `None` if the directory does not belong to stock etcd. This blocks.
     pub(crate) fn from_data_dir(
-        data_dir: &Path,
+        data_dir: &DataDir,
         wal_dir: Option<&Path>,
         limits: Limits,
     ) -> Result<Option<TakeoverPlan>, Report> {
@@ -70,7 +70,7 @@ impl TakeoverPlan {
     ) -> Result<TakeoverPlan, Report> {
         // The lock comes before the first read, so that the files cannot change while they are
         // verified.
-        let locked = open_etcd_file(&files.member_path(DATABASE))?;
+        let locked = open_etcd_file(&files.member_path(MemberFile::EtcdDatabase))?;
         // etcd uses the same locks, so it cannot start meanwhile. The lock is shared, because NFS
         // gives an exclusive lock only for a file that is open for writing.
         lock_etcd_file(&files, &locked, |file| flock(file, FlockOperation::NonBlockingLockShared))?;
@@ -191,7 +191,10 @@ fn lock_etcd_file(
     match take(file) {
         Err(Errno::WOULDBLOCK | Errno::ACCESS) => {
             let what = format!("etcd is running on {}", files.member_dir.display());
-            let bytes = files.member_path(DATABASE).metadata().map_or(0, |metadata| metadata.len());
+            let bytes = files
+                .member_path(MemberFile::EtcdDatabase)
+                .metadata()
+                .map_or(0, |metadata| metadata.len());
             let needed = size(bytes + bytes / 10 + FREE_SPACE_MARGIN_BYTES);
             // The number of key versions is unknown here, so only the size counts.
             let seconds = estimate_takeover_seconds(bytes, 0);
@@ -228,7 +231,7 @@ pub(super) fn read_etcd_wal(files: &MigrationPaths) -> Result<EtcdLog<File>, Rep
     }
 
     // A restore may have run without the flag. Any other log there is an old one.
-    if let Some(log) = read(&files.member_path(ETCD_WAL_DIR))?
+    if let Some(log) = read(&files.member_path(MemberFile::EtcdWal))?
         && log.is_restored()
     {
         return Ok(log);
@@ -246,7 +249,8 @@ pub(super) fn read_etcd_wal(files: &MigrationPaths) -> Result<EtcdLog<File>, Rep
 fn missing_wal_hint(files: &MigrationPaths) -> String {
     let wal_dir = "give the same --wal-dir as to etcd or to etcdutl snapshot restore, and check \
                    that its volume is mounted";
-    let mut entries = files.member_path(ETCD_SNAP_DIR).read_dir().into_iter().flatten().flatten();
+    let mut entries =
+        files.member_path(MemberFile::EtcdSnap).read_dir().into_iter().flatten().flatten();
     if entries.any(|entry| entry.path().extension().is_some_and(|end| end == "snap")) {
         return format!("nothing was changed: {wal_dir}");
     }
@@ -258,7 +262,7 @@ fn missing_wal_hint(files: &MigrationPaths) -> String {
          with this member's --name, --initial-cluster and --initial-advertise-peer-urls; for a \
          copy of the database, add --skip-hash-check.\n\
          Only if etcd has run here with its log elsewhere: {wal_dir}",
-        quoted(&files.member_path(DATABASE)),
+        quoted(&files.member_path(MemberFile::EtcdDatabase)),
         quoted(files.member_dir.parent().unwrap_or(&files.member_dir)),
     )
 }
@@ -326,12 +330,12 @@ fn open_etcd_database(
         Ok::<_, Report>((file, facts))
     };
 
-    let (file, facts) = inspect(&files.member_path(DATABASE))?;
+    let (file, facts) = inspect(&files.member_path(MemberFile::EtcdDatabase))?;
     let Some((index, _)) = newest.filter(|(index, _)| *index > facts.index) else {
         return Ok((file, facts));
     };
 
-    let path = files.member_path(ETCD_SNAP_DIR).join(format!("{:016x}.snap.db", index.0));
+    let path = files.member_path(MemberFile::EtcdSnap).join(format!("{:016x}.snap.db", index.0));
     if !path.exists() {
         let why = format!("the WAL has a snapshot of entry {index}, the database {}", facts.index);
         let what = format!("{} is missing", path.display());
@@ -350,8 +354,9 @@ fn read_snap_membership(
     needs_roster: bool,
 ) -> Result<SnapMembership, Report> {
     for (index, term) in log.snapshots() {
-        let path =
-            files.member_path(ETCD_SNAP_DIR).join(format!("{:016x}-{:016x}.snap", term.0, index.0));
+        let path = files
+            .member_path(MemberFile::EtcdSnap)
+            .join(format!("{:016x}-{:016x}.snap", term.0, index.0));
         if path.metadata().is_ok_and(|metadata| metadata.len() > SNAP_BYTES_MAX) {
             if needs_roster {
                 return Err(takeover_refusal(TakeoverError::V2Data));

@@ -9,7 +9,8 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 
-use super::files::{MigrationPaths, QUOTA_RECORD_FILE};
+use super::files::MigrationPaths;
+use crate::data_dir::MemberFile;
 use crate::errors::Report;
 use kat_core::replica::Replica;
 use kat_core::store::Sizes;
@@ -70,7 +71,7 @@ pub(super) fn find_quota_excess(files: &MigrationPaths, database: u64) -> Option
 }
 
 fn read_recorded_quota(files: &MigrationPaths) -> Option<i64> {
-    small_file::read_text(files.member_path(QUOTA_RECORD_FILE), CONFIG_BYTES_MAX)
+    small_file::read_text(files.member_path(MemberFile::Quota), CONFIG_BYTES_MAX)
         .ok()?
         .trim()
         .parse()
@@ -86,7 +87,7 @@ pub(super) async fn monitor_etcd_quota(replica: &Replica, files: &MigrationPaths
         if read_recorded_quota(&files).unwrap_or(ETCD_QUOTA_BYTES_DEFAULT) == quota {
             return Ok(());
         }
-        files.write_synced_file(QUOTA_RECORD_FILE, format!("{quota}\n").as_bytes())
+        files.write_synced_file(MemberFile::Quota, format!("{quota}\n").as_bytes())
     };
     if let Ok(Err(Report { what, why, .. })) = run_blocking(record).await {
         tracing::warn!(why, "`migrate back` will not know the quota: {what}");

@@ -15,16 +15,13 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use super::back;
-use super::files::{
-    IMPORTED_SNAP_DIR, IMPORTED_WAL_NAME, MigrationPaths, WAL_DIR_RECORD_FILE, fsync_directory,
-    remove_if_exists,
-};
+use super::files::{MigrationPaths, fsync_directory, remove_if_exists};
 use super::plan::{TakeoverPlan, takeover_refusal, unreadable_database_error};
-use crate::errors::{Report, disk};
-use crate::member::{
-    ETCD_SNAP_DIR, ETCD_WAL_DIR, IMPORT, LOG, create_member_in_place, engine_failure, engines,
-    has_wal, is_mount_point, marker, randomize_boot, wal_files,
+use crate::data_dir::{
+    DataDir, MemberDir, MemberFile, Scope, Staged, has_wal, is_mount_point, marker, wal_files,
 };
+use crate::errors::{Report, disk};
+use crate::member::{engine_failure, engines, randomize_boot};
 use kat_core::engine::{pinned, synced};
 use kat_core::replica::begin_restored;
 use kat_core::store::stock;
@@ -37,7 +34,7 @@ const PROGRESS_LOG_INTERVAL: Duration = Duration::from_secs(2);
 /// in the compatible phase of the migration. This blocks. The caller holds the lock of the
 /// directory.
 pub(crate) fn take_over_data_dir(
-    data_dir: &Path,
+    data_dir: &DataDir,
     wal_dir: Option<&Path>,
     plan: Option<(TakeoverPlan, bool)>,
 ) -> Result<(), Report> {
@@ -80,14 +77,14 @@ pub(crate) fn take_over_data_dir(
     }
 
     // With `--wal-dir`, the exchange would leave nothing that shows to scripts that there is data.
-    let own_wal_dir = files.member_path(ETCD_WAL_DIR);
+    let own_wal_dir = files.member_path(MemberFile::EtcdWal);
     if !has_wal(&own_wal_dir) {
         marker::ensure_wal_placeholder(&files.member_dir, &own_wal_dir);
     }
 
     // This exchange commits the takeover: from here on, stock etcd refuses to start. The store and
     // the record of the WAL directory must be on disk before it.
-    marker::replace_snap_with_marker(&files.member_dir, IMPORTED_SNAP_DIR)
+    marker::replace_snap_with_marker(&files.member_dir, MemberFile::ImportedSnap)
         .map_err(|why| disk("rename the files of etcd in", &files.member_dir, &why))?;
     complete_committed_takeover(&files)?;
 
@@ -104,61 +101,69 @@ pub(crate) fn take_over_data_dir(
 /// Writes the new member beside etcd's files, and returns the revision of its store.
 fn import_etcd_member(plan: &mut TakeoverPlan, is_compatible: bool) -> Result<i64, Report> {
     let member_dir = plan.files.member_dir.clone();
-    let import = plan.files.member_path(IMPORT);
-    if plan.files.exists(LOG) {
+    let import = MemberDir::new(member_dir.file(MemberFile::Import));
+    if plan.files.exists(MemberFile::Log) {
         // An earlier import was not committed: move its log back into the staging directory.
-        let moved = pinned::rename(member_dir.join(LOG), import.join(LOG));
+        let moved = pinned::rename(member_dir.file(MemberFile::Log), import.file(MemberFile::Log));
         moved.map_err(|why| disk("repeat the import in", &member_dir, &why))?;
     }
 
-    create_member_in_place(&member_dir, &import, |directory| {
-        let engines = engines(directory)?;
-        let state = engines.states.open(0).map_err(|why| engine_failure(&why))?;
-        let database = ProgressLoggingReader {
-            file: &plan.database,
-            size: plan.database_bytes,
-            bytes: 0,
-            reads: 0,
-            logged: Instant::now(),
-        };
-        let imported = stock::import(&*state, database, plan.takeover.source());
-        let imported = imported.map_err(unreadable_database_error)?;
+    let staged = member_dir.data_dir().stage(Scope::Etcd)?;
+    let revision = write_imported_member(&staged, plan, is_compatible)?;
+    staged.install(None).map(|_| revision)
+}
 
-        // A compatible member continues etcd's raft log, as the same member of the same cluster.
-        // Any other member was restored, and begins a new log.
-        if is_compatible {
-            stock::begin_compatible(&*state);
-            if let Some(release) = plan.stock_release.get() {
-                release.save(&*state);
-            }
-            plan.takeover.write_log(&*engines.log).map_err(takeover_refusal)?;
-        } else {
-            begin_restored(&*engines.log, state, plan.takeover.identity(), &imported)?;
+fn write_imported_member(
+    staged: &Staged,
+    plan: &mut TakeoverPlan,
+    is_compatible: bool,
+) -> Result<i64, Report> {
+    let engines = engines(&staged.member())?;
+    let state = engines.states.open(0).map_err(|why| engine_failure(&why))?;
+    let database = ProgressLoggingReader {
+        file: &plan.database,
+        size: plan.database_bytes,
+        bytes: 0,
+        reads: 0,
+        logged: Instant::now(),
+    };
+    let imported = stock::import(&*state, database, plan.takeover.source());
+    let imported = imported.map_err(unreadable_database_error)?;
+
+    // A compatible member continues etcd's raft log, as the same member of the same cluster.
+    // Any other member was restored, and begins a new log.
+    if is_compatible {
+        stock::begin_compatible(&*state);
+        if let Some(release) = plan.stock_release.get() {
+            release.save(&*state);
         }
+        plan.takeover.write_log(&*engines.log).map_err(takeover_refusal)?;
+    } else {
+        begin_restored(&*engines.log, state, plan.takeover.identity(), &imported)?;
+    }
 
-        // A random boot number sets this member's entries apart from an earlier member's with its
-        // IDs.
-        randomize_boot(&engines);
-        Ok(imported.revision)
-    })
+    // A random boot number sets this member's entries apart from an earlier member's with its
+    // IDs.
+    randomize_boot(&engines);
+    Ok(imported.revision)
 }
 
 /// Moves the rest of etcd's files aside, if a takeover is committed and not complete.
 pub(super) fn complete_committed_takeover(files: &MigrationPaths) -> Result<(), Report> {
-    if files.exists(LOG) && !files.has_etcd_database() {
+    if files.exists(MemberFile::Log) && !files.has_etcd_database() {
         // The takeover of release 0.2.0 renamed the link `member/wal`.
         restore_wal_symlink(files)?;
     }
 
-    let is_committed = files.exists(LOG) && !files.has_etcd_database();
-    if !is_committed || !files.exists(IMPORT) {
+    let is_committed = files.exists(MemberFile::Log) && !files.has_etcd_database();
+    if !is_committed || !files.exists(MemberFile::Import) {
         return Ok(());
     }
 
-    if files.member_path(ETCD_SNAP_DIR).is_dir()
-        && !marker::is_kat_marker(&files.member_path(ETCD_SNAP_DIR))
+    if files.member_path(MemberFile::EtcdSnap).is_dir()
+        && !marker::is_kat_marker(&files.member_path(MemberFile::EtcdSnap))
     {
-        marker::replace_snap_with_marker(&files.member_dir, IMPORTED_SNAP_DIR)
+        marker::replace_snap_with_marker(&files.member_dir, MemberFile::ImportedSnap)
             .map_err(|why| disk("rename the files of etcd in", &files.member_dir, &why))?;
     }
 
@@ -167,24 +172,24 @@ pub(super) fn complete_committed_takeover(files: &MigrationPaths) -> Result<(), 
     marker::ensure_wal_placeholder(&files.member_dir, &files.wal_dir);
     move_own_wal_aside(files)?;
     rename_wal_files(&files.wal_dir)?;
-    rename_wal_files(&files.member_path(ETCD_WAL_DIR))?;
+    rename_wal_files(&files.member_path(MemberFile::EtcdWal))?;
 
     // `import` is the sign that this function must run again, so it is removed after the renames
     // are on disk.
     fsync_directory(&files.member_dir)?;
-    remove_if_exists(&files.member_path(IMPORT))?;
+    remove_if_exists(&files.member_path(MemberFile::Import))?;
     fsync_directory(&files.member_dir)
 }
 
 /// Moves etcd's files from `member/wal` into `member/wal.imported`. In a directory that the
 /// operator has linked or mounted, they stay.
 fn move_own_wal_aside(files: &MigrationPaths) -> Result<(), Report> {
-    let wal_dir = files.member_path(ETCD_WAL_DIR);
+    let wal_dir = files.member_path(MemberFile::EtcdWal);
     if wal_dir.is_symlink() || is_mount_point(&wal_dir) || !has_wal(&wal_dir) {
         return Ok(());
     }
 
-    let aside = files.member_path(IMPORTED_WAL_NAME);
+    let aside = files.member_path(MemberFile::ImportedWal);
     let move_files = || {
         synced::create_dir_all(&aside)?;
         for entry in wal_dir.read_dir()? {
@@ -202,7 +207,8 @@ fn move_own_wal_aside(files: &MigrationPaths) -> Result<(), Report> {
 fn rename_wal_files(directory: &Path) -> Result<(), Report> {
     let cannot_rename = |why: io::Error| disk("rename the files in", directory, &why);
     for file in wal_files(directory).map_err(cannot_rename)? {
-        pinned::rename(&file, file.with_extension(IMPORTED_WAL_NAME)).map_err(cannot_rename)?;
+        pinned::rename(&file, file.with_extension(MemberFile::ImportedWal.name()))
+            .map_err(cannot_rename)?;
         fsync_directory(directory)?;
     }
     Ok(())
@@ -211,8 +217,8 @@ fn rename_wal_files(directory: &Path) -> Result<(), Report> {
 /// Renames the symbolic link `member/wal.imported` back to `member/wal`. The takeover of release
 /// 0.2.0 renamed that link.
 fn restore_wal_symlink(files: &MigrationPaths) -> Result<(), Report> {
-    let link = files.member_path(IMPORTED_WAL_NAME);
-    let wal = files.member_path(ETCD_WAL_DIR);
+    let link = files.member_path(MemberFile::ImportedWal);
+    let wal = files.member_path(MemberFile::EtcdWal);
     if !link.is_symlink() || !link.is_dir() || wal.symlink_metadata().is_ok() {
         return Ok(());
     }
@@ -223,15 +229,15 @@ fn restore_wal_symlink(files: &MigrationPaths) -> Result<(), Report> {
 
 /// Records a member's `--wal-dir` in the compatible phase. If `migrate back` wrote the WAL
 /// elsewhere, etcd would bootstrap a new member.
-pub(crate) fn record_wal_dir(data_dir: &Path, wal_dir: Option<&Path>) -> Result<(), Report> {
+pub(crate) fn record_wal_dir(data_dir: &DataDir, wal_dir: Option<&Path>) -> Result<(), Report> {
     let files = MigrationPaths::new(data_dir, wal_dir);
     let wal_dir = wal_dir.map(|it| std::path::absolute(it).unwrap_or_else(|_| it.to_owned()));
     match wal_dir {
-        known if known == files.read_recorded_path(WAL_DIR_RECORD_FILE) => Ok(()),
+        known if known == files.read_recorded_path(MemberFile::WalDir) => Ok(()),
         Some(wal_dir) => {
-            files.write_synced_file(WAL_DIR_RECORD_FILE, wal_dir.as_os_str().as_bytes())
+            files.write_synced_file(MemberFile::WalDir, wal_dir.as_os_str().as_bytes())
         }
-        None => remove_if_exists(&files.member_path(WAL_DIR_RECORD_FILE)),
+        None => remove_if_exists(&files.member_path(MemberFile::WalDir)),
     }
 }
 

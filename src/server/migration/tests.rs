@@ -6,12 +6,12 @@ use std::path::{Path, PathBuf};
 use tempfile::TempDir;
 
 use super::back::back;
-use super::files::MIGRATE_BACK_FILE;
 use super::plan::TakeoverPlan;
 use super::takeover::record_wal_dir;
+use crate::data_dir::{DataDir, MemberFile, wal_files};
 use crate::errors::{Failure, Kind, Report};
+use crate::member::create;
 use crate::member::tests::{contents, origin};
-use crate::member::{DATABASE, ETCD_SNAP_DIR, MEMBER, create, wal_files};
 use kat_core::replica::stock::{SNAP_BYTES_MAX, TakeoverError};
 use kat_core::store::stock::Limits;
 use kat_proto::ids::{LogIndex, Term};
@@ -19,17 +19,17 @@ use kat_proto::ids::{LogIndex, Term};
 /// Creates the data directory of a member in the compatible phase.
 fn compatible_member() -> TempDir {
     let folder = tempfile::tempdir().unwrap();
-    create(folder.path(), &origin(true)).unwrap();
+    create(&DataDir::new(folder.path()), &origin(true)).unwrap();
     folder
 }
 
 /// Runs a `migrate back` that must fail and change no file of the member, and returns the error.
-fn refused_back(data_dir: &Path, wal_dir: Option<&Path>) -> Report {
-    let before = contents(&data_dir.join(MEMBER));
+fn refused_back(data_dir: &DataDir, wal_dir: Option<&Path>) -> Report {
+    let before = contents(&data_dir.member());
     let Failure::Other(report) = back(data_dir, wal_dir).unwrap_err() else {
         panic!("the command reads no configuration");
     };
-    assert!(contents(&data_dir.join(MEMBER)) == before, "a file has changed: {report}");
+    assert!(contents(&data_dir.member()) == before, "a file has changed: {report}");
     *report
 }
 
@@ -39,26 +39,27 @@ fn etcd_member(index: u64, term: u64) -> TempDir {
     let mut origin = origin(true);
     origin.genesis.index = LogIndex(index);
     origin.genesis.term = Term(term);
-    create(folder.path(), &origin).unwrap();
-    back(folder.path(), None).unwrap();
+    create(&DataDir::new(folder.path()), &origin).unwrap();
+    back(&DataDir::new(folder.path()), None).unwrap();
     folder
 }
 
 fn database(data_dir: &TempDir) -> PathBuf {
-    data_dir.path().join(MEMBER).join(DATABASE)
+    DataDir::new(data_dir.path()).member().file(MemberFile::EtcdDatabase)
 }
 
 fn plan(data_dir: &TempDir) -> Result<TakeoverPlan, Report> {
-    let plan = TakeoverPlan::from_data_dir(data_dir.path(), None, Limits::default())?;
+    let plan =
+        TakeoverPlan::from_data_dir(&DataDir::new(data_dir.path()), None, Limits::default())?;
     Ok(plan.expect("the directory is etcd's"))
 }
 
 #[test]
 fn migrate_back_refuses_a_directory_without_a_member() {
     let folder = tempfile::tempdir().unwrap();
-    fs::create_dir(folder.path().join(MEMBER)).unwrap();
+    fs::create_dir(DataDir::new(folder.path()).member()).unwrap();
 
-    let report = refused_back(folder.path(), None);
+    let report = refused_back(&DataDir::new(folder.path()), None);
     assert!(report.is(Kind::NO_CLUSTER), "{report}");
     assert!(report.what.ends_with("holds no member"), "{report}");
     assert!(contents(folder.path()).is_empty());
@@ -67,10 +68,10 @@ fn migrate_back_refuses_a_directory_without_a_member() {
 #[test]
 fn migrate_back_resumes_after_it_has_removed_the_raft_log() {
     let folder = etcd_member(1, 1);
-    let unfinished = folder.path().join(MEMBER).join(MIGRATE_BACK_FILE);
+    let unfinished = DataDir::new(folder.path()).member().file(MemberFile::GoingBack);
     fs::write(&unfinished, "").unwrap();
 
-    assert!(back(folder.path(), None).unwrap().is_none());
+    assert!(back(&DataDir::new(folder.path()), None).unwrap().is_none());
     assert!(!unfinished.exists());
     plan(&folder).unwrap();
 }
@@ -80,15 +81,15 @@ fn migrate_back_refuses_a_recorded_wal_dir_whose_volume_is_missing() {
     let folder = compatible_member();
     let volume = folder.path().join("volume");
     let wal_dir = volume.join("wal");
-    record_wal_dir(folder.path(), Some(&wal_dir)).unwrap();
+    record_wal_dir(&DataDir::new(folder.path()), Some(&wal_dir)).unwrap();
 
-    let report = refused_back(folder.path(), None);
+    let report = refused_back(&DataDir::new(folder.path()), None);
     assert!(report.is(Kind::USAGE), "{report}");
     assert!(report.what.ends_with("volume/wal, which is not here"), "{report}");
     assert!(!volume.exists());
 
     fs::create_dir(&volume).unwrap();
-    back(folder.path(), None).unwrap();
+    back(&DataDir::new(folder.path()), None).unwrap();
     assert_eq!(wal_files(&wal_dir).unwrap().len(), 1);
 }
 
@@ -100,13 +101,13 @@ fn migrate_back_keeps_the_wal_of_another_member() {
     let foreign = wal_dir.path().join("0000000000000000-0000000000000000.wal");
     fs::write(&foreign, "entries").unwrap();
 
-    let report = refused_back(folder.path(), Some(wal_dir.path()));
+    let report = refused_back(&DataDir::new(folder.path()), Some(wal_dir.path()));
     assert!(report.is(Kind::USAGE), "{report}");
     assert!(report.what.ends_with("holds the WAL of another member"), "{report}");
     assert_eq!(fs::read(&foreign).unwrap(), b"entries");
 
     fs::rename(&foreign, foreign.with_extension("old")).unwrap();
-    back(folder.path(), Some(wal_dir.path())).unwrap();
+    back(&DataDir::new(folder.path()), Some(wal_dir.path())).unwrap();
     assert_eq!(wal_files(wal_dir.path()).unwrap().len(), 1);
 }
 
@@ -133,7 +134,7 @@ fn a_takeover_refuses_an_oversized_snap_file_only_if_it_needs_its_member_list() 
     assert_eq!(plan(&outdated).unwrap().takeover.members().len(), 1);
 
     for folder in [&current, &outdated] {
-        let snap_dir = folder.path().join(MEMBER).join(ETCD_SNAP_DIR);
+        let snap_dir = DataDir::new(folder.path()).member().file(MemberFile::EtcdSnap);
         let snap = snap_dir.join("0000000000000001-0000000000000001.snap");
         File::options().write(true).open(snap).unwrap().set_len(SNAP_BYTES_MAX + 1).unwrap();
     }

@@ -4,9 +4,9 @@ use std::fs::{self, File};
 use std::io::{self, BufRead as _, BufReader, Read as _, Write};
 use std::path::Path;
 
-use super::files::IMPORTED_WAL_NAME;
+use crate::data_dir::MemberFile;
+use crate::data_dir::marker::is_wal_placeholder;
 use crate::errors::{Report, damaged, disk};
-use crate::member::marker::is_wal_placeholder;
 use kat_core::replica::Identity;
 use kat_core::replica::stock::{EtcdExport, NoWayBack, TakeoverError, wal_owner};
 
@@ -17,7 +17,7 @@ pub(super) fn find_owner(wal_dir: &Path) -> Result<Option<Identity>, Report> {
         let path = entry.path();
         let name = entry.file_name().to_string_lossy().into_owned();
         let extension = name.split_once('.').map(|(_, extension)| extension);
-        let is_wal = matches!(extension, Some("wal" | IMPORTED_WAL_NAME));
+        let is_wal = [Some("wal"), Some(MemberFile::ImportedWal.name())].contains(&extension);
         if !is_wal || !path.is_file() || is_wal_placeholder(&path) {
             continue;
         }

@@ -4,6 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf, absolute};
 
 use crate::config::{ConfigSource, Inputs, Purpose, load_despite_file_errors};
+use crate::data_dir::DataDir;
 use crate::errors::quoted;
 
 /// The name of the unit that runs a machine's node.
@@ -44,7 +45,10 @@ pub fn is_inside_service() -> bool {
 
 /// Returns how to hand a data directory's node to the service, if that is installed and unused.
 pub fn service_setup_hint(data_dir: &Path) -> Option<String> {
-    if !is_installed() || is_of_service(data_dir) || service_data_dir().join("member").exists() {
+    if !is_installed()
+        || is_of_service(data_dir)
+        || DataDir::new(service_data_dir()).member().exists()
+    {
         return None;
     }
     Some(format!(

@@ -48,6 +48,8 @@ pub struct KnownPeers {
 #[serde(rename_all = "camelCase")]
 pub(crate) struct KnownMember {
     pub(crate) id: u64,
+    #[serde(default)]
+    name: String,
     pub(crate) peer_urls: Vec<String>,
     pub(crate) is_learner: bool,
 }
@@ -73,6 +75,11 @@ impl Damage {
 }
 
 impl KnownPeers {
+    /// Returns the names of the members. A name is empty before its member's first start.
+    pub fn names(&self) -> impl Iterator<Item = &String> {
+        self.members.iter().map(|member| &member.name)
+    }
+
     /// Returns the IDs and the current member list of a running member.
     pub fn of(replica: &Replica) -> KnownPeers {
         let reader = replica.reader();
@@ -84,7 +91,8 @@ impl KnownPeers {
         members: Vec<pb::Member>,
         is_compatible: bool,
     ) -> KnownPeers {
-        let member = |pb::Member { id, peer_ur_ls, is_learner, .. }| KnownMember {
+        let member = |pb::Member { id, name, peer_ur_ls, is_learner, .. }| KnownMember {
+            name,
             id,
             peer_urls: peer_ur_ls,
             is_learner,

@@ -53,6 +53,8 @@ pub(crate) struct Member {
     pub(crate) contenders: Arc<Contenders>,
     /// The rate limiter for warnings about slow calls.
     pub(crate) slow_lines: SlowCallLogLimiter,
+    /// Whether the member is not ready, so that all requests wait except those of the status.
+    pub(crate) is_holding: tokio::sync::watch::Sender<bool>,
 }
 
 impl Member {
@@ -241,6 +243,11 @@ impl Member {
     pub(crate) async fn check_admin(&self, credentials: &Credentials) -> Result<(), Status> {
         let caller = self.identify_caller(credentials).await?;
         Ok(self.reader().may_administer(&caller)?)
+    }
+
+    /// Waits until the member holds no requests.
+    pub(crate) async fn await_ready(&self) {
+        self.is_holding.subscribe().wait_for(|is_holding| !is_holding).await.ok();
     }
 
     /// Identifies the caller after a ReadIndex round has brought this member's users and roles up

@@ -92,6 +92,12 @@ impl Api {
         })
     }
 
+    /// Makes the requests of new connections wait, except those of `kat-agent status`, or lets all
+    /// of them go on. A member that is not ready can so tell why, and its clients wait as in etcd.
+    pub fn hold_requests(&self, is_holding: bool) {
+        self.shared.services.member.is_holding.send_replace(is_holding);
+    }
+
     /// Waits, for a limited time, until the `Lock` and `Campaign` calls that a stop has failed have
     /// deleted their keys. Without a raft leader, they cannot.
     pub async fn await_lock_clean_ups(&self) {

@@ -104,6 +104,27 @@ fn the_newest_changes_stay_until_a_base_can_follow() {
     run.check_restore();
 }
 
+#[test]
+fn another_program_that_fills_the_disk_costs_no_object() {
+    let mut run = Run::new(1);
+    run.catch_up().unwrap();
+    (0..KEYS / 2).for_each(|_| run.update().unwrap());
+    let objects = |run: &Run| BTreeSet::from_iter(run.disk.files.lock().objects.keys().cloned());
+    let before = objects(&run);
+
+    for _ in 0..60 {
+        let mut files = run.disk.files.lock();
+        files.foreign += files.free(run.disk.total);
+        drop(files);
+        assert!(run.update().is_err(), "the archive pauses");
+    }
+    assert_eq!(objects(&run), before);
+
+    run.disk.files.lock().foreign = 0;
+    run.catch_up().unwrap();
+    run.check_restore();
+}
+
 impl Run {
     fn new(seed: u64) -> Run {
         let (mut rng, truth) = (Rng::new(seed), Arc::new(AtomicI64::new(BEGIN)));
@@ -277,10 +298,7 @@ impl Storage for Disk {
         names.iter().for_each(|name| drop(files.objects.remove(&name.to_string())));
         match files.readable_bases() {
             _ if names.is_empty() => {}
-            0 if bases > 0 => {
-                assert!(free < self.total / 12, "the last base goes with {free} bytes free");
-                files.count("emptied");
-            }
+            0 if bases > 0 => panic!("the last base goes, with {free} bytes free"),
             left if left < bases => files.count("bases replaced"),
             _ => files.count("changes trimmed"),
         }

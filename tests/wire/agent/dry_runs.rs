@@ -161,7 +161,7 @@ fn no_dry_run_changes_anything() {
     dry.run("cert rotate-ca", &[], "Rotation");
 
     must(&host.output(&["snapshot", "save", "home.db"]));
-    dry.run("snapshot restore", &["home.db"], "Replaced");
+    dry.run("snapshot restore", &["home.db"], "Replaces");
     must(&host.output(&["archive", "verify"]));
     second.kill();
     first.kill();
@@ -171,7 +171,7 @@ fn no_dry_run_changes_anything() {
     fs::write(host.data_dir().join("repairs.json"), "[]").unwrap();
     dry.run("forget", &["repairs"], "Would delete");
     dry.run("recover", &[], "To remove");
-    dry.run("snapshot restore", &["home.db"], "Replaced");
+    dry.run("snapshot restore", &["home.db"], "Replaces");
     // A restore that was killed between its last two steps would be completed.
     fs::rename(host.data_dir(), host.path("kat-agent/etcd-replacing")).unwrap();
     dry.run("snapshot restore", &["home.db", "--node-name", "node-a"], "This node becomes");

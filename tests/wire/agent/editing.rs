@@ -48,6 +48,9 @@ fn editing_one_field_changes_one_field_on_any_node() {
     edit(&host, "cluster.kat", "spec:\n", "spec:\n  maxTxnOps: 300\n");
     assert_eq!(apply(&host, "cluster.kat"), ["maxTxnOps"]);
     assert_eq!(apply(&host, "cluster.kat --all"), ["backupRetention.keep"]);
+    // The packaged name in the second node's file does not prevent `--all`.
+    let (_, said) = run(&host, "config apply b.kat --all --dry-run");
+    assert!(said.contains("500 -> 600") && !said.contains("garden"), "{said}");
 
     // A return to the default is an edit, also while the node is stopped.
     agent.stop();

@@ -123,6 +123,11 @@ fn every_example_in_the_help_works() {
             node.stop();
         }
         match way {
+            Way::Beside if example.contains("kept PATH") => {
+                let kept = "/var/lib/kat-agent/etcd/member-old-1";
+                let example = example.replace("PATH", kept);
+                machine.run(&format!("mkdir {kept} && {example} && ! test -e {kept}"));
+            }
             Way::Beside | Way::Stopped => {
                 // zstd may not be installed, and an earlier example has written this file.
                 machine.run(&example.replace("zstd -dc home.db.zst", "gzip -dc home.db.gz"));

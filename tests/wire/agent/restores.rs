@@ -312,7 +312,7 @@ fn a_data_directory_that_is_a_mount_point_is_restored_in_place() {
     let Some(disk) = SmallDisk::mount(host.data_dir()) else { return };
     save_and_stop(&host);
     let old = PathBuf::from(restore(&host, &[])["oldDataDir"].as_str().unwrap());
-    assert!(old.starts_with(host.data_dir()) && old.join("log").exists(), "{old:?}");
+    assert!(old.starts_with(host.data_dir()) && old.join("member/log").exists(), "{old:?}");
     assert_restored(&host);
 
     // An empty volume, on which a restore was killed.

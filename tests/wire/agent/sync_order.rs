@@ -86,7 +86,7 @@ fn the_record_that_a_cluster_was_replaced_is_synced() {
 
     first.kill();
     let disk = VolatileDisk::watching(&host.path(""), &["node-b"]);
-    disk.expect_order(&["remove member/recovering", "remove member/replaced", END]);
+    disk.expect_order(&["remove member/replaced", "remove member/recovering", END]);
     let mut recover = host.command(&words("recover --confirm home --data-dir"));
     assert!(disk.run(recover.arg(host.path("node-b"))));
     disk.cut_power();

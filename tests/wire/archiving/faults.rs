@@ -86,7 +86,7 @@ fn a_full_bucket_delays_no_write_and_is_caught_up_with() {
 }
 
 #[test]
-fn a_local_archive_gives_way_to_the_store() {
+fn a_local_archive_pauses_and_stays_when_another_program_fills_the_disk() {
     let mut operator = Operator::new();
     let Some(disk) = SmallDisk::mount(operator.folder.path("disk")) else { return };
     operator.set("KAT_ARCHIVE", "local");
@@ -108,7 +108,7 @@ fn a_local_archive_gives_way_to_the_store() {
     operator.run(&format!("{offline} --archive local"));
     disk.fill_up_to(14 << 20);
     operator.refused(&status, 14);
-    operator.refused(&format!("{offline} --archive local"), 6);
+    operator.run(&format!("{offline} --archive local"));
     etcdctl(&member, "put small 1");
     disk.make_room();
     operator.settle(&member);

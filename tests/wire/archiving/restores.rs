@@ -107,6 +107,9 @@ fn a_forced_new_cluster_begins_a_timeline_and_an_empty_one_is_refused() {
     let status = operator.run(&format!("status {}", at(&members[0])));
     let old = first["summary"]["timeline"].as_str().unwrap();
     assert!(status.contains(&format!("/archive/{old} (")), "{status}");
+    let forget =
+        format!("forget kept {} --confirm", operator.folder.path("archive").join(old).display());
+    assert!(operator.refused(&forget, 12).contains("too recently"));
     members[0].kill();
     for (flags, file, value) in [("", "new.db", "new"), ("--timeline 1", "old.db", "old")] {
         operator.run(&format!("archive restore {flags} --to {file}"));
@@ -117,6 +120,48 @@ fn a_forced_new_cluster_begins_a_timeline_and_an_empty_one_is_refused() {
         let (exit, log) = founders[1].refused();
         assert!(exit == 8 && log.contains("kat-agent archive restore"), "{log}");
     }
+}
+
+#[test]
+fn a_rehearsal_is_neither_the_default_of_a_restore_nor_a_reason_to_delete_the_original() {
+    let operator = Operator::new();
+    let mut original = operator.member(Program::Kat).start();
+    etcdctl(&original, "put a real");
+    let timeline = operator.settle(&original)["summary"]["timeline"].as_str().unwrap().to_owned();
+    operator.run("archive restore --to trial.db");
+    let copy = operator.member(Program::Kat).flags(&["--initial-advertise-peer-urls=PEER_URL"]);
+    let mut rehearsal = serve(&copy, &operator.folder.path("trial.db"));
+    etcdctl(&rehearsal, "put a trial");
+    operator.settle(&rehearsal);
+
+    let status = operator.run(&format!("status {}", at(&rehearsal)));
+    assert!(status.contains("is another cluster's") && !status.contains("Kept"), "{status}");
+    let path = operator.folder.path("archive").join(&timeline);
+    assert!(
+        !operator.output(&format!("forget kept {} --confirm", path.display())).status.success()
+    );
+
+    rehearsal.terminate();
+    original.kill();
+    assert!(operator.refused("archive restore --to real.db", 2).contains("--timeline"));
+    operator.run("archive restore --timeline 1 --to real.db");
+    assert_eq!(keys_of(&operator.folder.path("real.db"))[&b"a"[..]].0, b"real");
+}
+
+#[test]
+fn a_plan_marks_a_point_of_the_archive_that_is_older_than_the_member() {
+    let operator = Operator::new();
+    let mut member = operator.member(Program::Kat).start();
+    operator.settle(&member);
+    ["put a 1", "put a 2"].iter().for_each(|line| drop(etcdctl(&member, line)));
+    operator.settle(&member);
+    member.terminate();
+
+    let [archive, data] = [operator.folder.path("archive"), member.path("data")];
+    let (archive, data) = (archive.display(), data.display());
+    let line = format!("snapshot restore {archive} --revision 2 --dry-run -- --data-dir {data}");
+    let said = String::from_utf8(operator.output(&line).stderr).unwrap();
+    assert!(said.contains("it has revision 2, and the member 3"), "{said}");
 }
 
 #[test]

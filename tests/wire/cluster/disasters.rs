@@ -1,6 +1,8 @@
 //! `snapshot restore` and `recover` on drop-in members, and a forgotten `--force-new-cluster`.
 
 use std::fs;
+use std::io::{Read as _, Write as _};
+use std::net::TcpStream;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::process::{Command, Output};
@@ -12,22 +14,22 @@ use serde_json::{Value, json};
 use super::{Cluster, READY, status};
 use crate::support::disk::SmallDisk;
 use crate::support::process::{Folder, Process};
-use crate::support::server::{PEER, Program, Server, connect, value};
-use crate::support::wait::{block_on, until};
+use crate::support::server::{CLIENT, PEER, Program, Server, connect, value};
+use crate::support::wait::{TIMEOUT, block_on, until};
 
 const FORCE: &str = "--force-new-cluster";
 
-pub(super) fn put(member: &Server, key: &str, text: &str) {
+pub(crate) fn put(member: &Server, key: &str, text: &str) {
     let write = async || connect(&member.endpoint()).await.put(key, text, None).await.ok();
     until("a write succeeds", || block_on(write()));
 }
 
-pub(super) fn get(member: &Server, key: &str) -> String {
+pub(crate) fn get(member: &Server, key: &str) -> String {
     block_on(async { value(&mut connect(&member.endpoint()).await, key).await })
 }
 
 /// Returns a line of `kat-agent`, followed by the flags of a member, if one is given.
-pub(super) fn command(folder: &Folder, line: &str, member: Option<&Server>) -> Command {
+pub(crate) fn command(folder: &Folder, line: &str, member: Option<&Server>) -> Command {
     let mut command = folder.command(env!("CARGO_BIN_EXE_kat-agent"));
     command.current_dir(folder.path("")).args(line.split(' '));
     if let Some(member) = member {
@@ -49,7 +51,7 @@ fn check(folder: &Folder, member: &Server, line: &str, exit: i32, text: &str) {
     assert!(status.code() == Some(exit) && said.contains(text), "{line}: {status}\n{said}");
 }
 
-pub(super) fn save(folder: &Folder, member: &Server, name: &str) {
+pub(crate) fn save(folder: &Folder, member: &Server, name: &str) {
     put(member, "k", name);
     let line = format!("snapshot save {name} --endpoints {}", member.endpoint());
     assert!(output(folder, &line, None).status.success());
@@ -62,7 +64,7 @@ pub(super) fn begin_restore(folder: &Folder, cluster: &Cluster) -> String {
     result["command"].as_str().unwrap().replace("kat-agent ", "").replace(" -- ITS_FLAGS", "")
 }
 
-pub(super) fn kill_all(members: &mut [Server]) {
+pub(crate) fn kill_all(members: &mut [Server]) {
     for member in members {
         member.kill();
     }
@@ -77,7 +79,7 @@ fn start_all(members: &mut [Server], flags: &[&str]) {
     }
 }
 
-pub(super) fn member_count(member: &Server) -> usize {
+pub(crate) fn member_count(member: &Server) -> usize {
     let list = block_on(async { connect(&member.endpoint()).await.member_list().await.unwrap() });
     list.members().len()
 }
@@ -463,6 +465,77 @@ fn a_survivor_is_recovered_and_the_others_join_with_unchanged_flags() {
     check(&folder, &cluster[2], &format!("{join} --confirm m2"), 8, "still has m2");
     fs::remove_dir_all(cluster[2].path("data")).unwrap();
     assert!(cluster[2].setup().refused().1.contains("already been bootstrapped"));
+}
+
+#[test]
+fn a_host_that_joins_costs_no_quorum_and_promotes_itself_beside_another_learner() {
+    let folder = Folder::new();
+    let mut cluster = Cluster::start(Program::Kat, 2, &[]);
+    put(&cluster[0], "k", "kept");
+    kill_all(&mut cluster);
+    check(&folder, &cluster[0], "recover --confirm m0", 0, "cluster of one");
+    cluster[0].start_again();
+    let learners = |member: &Server| {
+        let list =
+            block_on(async { connect(&member.endpoint()).await.member_list().await.unwrap() });
+        Vec::from_iter(
+            list.members().iter().filter(|it| it.is_learner()).map(etcd_client::Member::id),
+        )
+    };
+    let (other, _never_started) = cluster.add(true);
+
+    // Until the host is reached, the survivor is a quorum by itself.
+    let join = format!("recover --join {} --confirm m1", cluster[0].endpoint());
+    check(&folder, &cluster[1], &join, 0, "member-old-");
+    assert_eq!(learners(&cluster[0]).len(), 2);
+    put(&cluster[0], "k", "meanwhile");
+
+    cluster[1].start_again();
+    until("the host votes", || (learners(&cluster[0]) == [other]).then_some(()));
+    assert_eq!(get(&cluster[1], "k"), "meanwhile");
+}
+
+#[test]
+fn a_learner_that_has_run_throughout_a_recovery_is_no_quorum() {
+    let folder = Folder::new();
+    let mut cluster = Cluster::start(Program::Kat, 3, &[]);
+    let mut learner = cluster.add(true).1.spawn();
+    learner.wait_for(READY);
+    kill_all(&mut cluster);
+    check(&folder, &cluster[0], "recover --confirm m0 --allow-older", 0, "cluster of one");
+    cluster[0].start_again();
+
+    assert_eq!(learner.end().code(), Some(13), "{}", learner.log());
+}
+
+#[test]
+fn a_member_that_starts_without_a_quorum_answers_only_the_status() {
+    let folder = Folder::new();
+    let mut cluster = Cluster::start(Program::Kat, 2, &[]);
+    put(&cluster[0], "/private/k", "v");
+    kill_all(&mut cluster);
+    cluster[0].spawn_again_with(&[]);
+    let ask = |line: &str, member: &Server| {
+        output(&folder, &format!("{line} --endpoints {}", member.endpoint()), None)
+    };
+    until("the status tells why", || {
+        String::from_utf8(ask("status", &cluster[0]).stdout).unwrap().find("no quorum")
+    });
+
+    // The member's users may be outdated, so it shows no key.
+    let line = format!("du --endpoints {}", cluster[0].endpoint());
+    let mut du = Process::start(&mut command(&folder, &line, None), folder.path("du"));
+
+    // A gRPC client that gets no settings uses its other endpoints.
+    let mut client = TcpStream::connect(("127.0.0.1", cluster[0].port(CLIENT))).unwrap();
+    client.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0").unwrap();
+    client.set_read_timeout(Some(Duration::from_secs(2))).unwrap();
+    client.read(&mut [0]).unwrap_err();
+    assert!(!du.has_ended() || !du.end().success(), "{}", du.log());
+
+    cluster[1].start_again();
+    client.set_read_timeout(Some(TIMEOUT)).unwrap();
+    client.read_exact(&mut [0]).unwrap();
 }
 
 #[test]

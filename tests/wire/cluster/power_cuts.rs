@@ -158,7 +158,7 @@ fn a_repair_survives_a_power_cut() {
 
         let disk = VolatileDisk::new(cut);
         disk.count(&cluster[0].path(""), &["m0"]);
-        disk.expect_order(&["create damaged-*/state*", "create member/*.new"]);
+        disk.expect_order(&["create damaged-*/member/state*", "create member/*.new"]);
         let mut repairing = disk.member(cluster[0].setup()).spawn();
         let is_done = disk.outlasts(&mut repairing, REPAIRED);
         drop(repairing);

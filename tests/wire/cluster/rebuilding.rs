@@ -18,14 +18,14 @@ use crate::support::server::{PEER, Program, Server, connect, value};
 use crate::support::slow::is_slow;
 use crate::support::wait::{block_on, until};
 
-pub(super) const REPAIRED: &str = "repair_finished";
+pub(crate) const REPAIRED: &str = "repair_finished";
 
 /// Three members with a marked key in their stores. They flush after a few entries.
 pub(super) fn start() -> Cluster {
     start_as(Program::Kat)
 }
 
-fn start_as(program: Program) -> Cluster {
+pub(crate) fn start_as(program: Program) -> Cluster {
     start_with(program, "--snapshot-count=20")
 }
 
@@ -71,7 +71,7 @@ pub(super) fn stop(member: &mut Server) {
     });
 }
 
-pub(super) fn stop_and_damage(member: &mut Server) {
+pub(crate) fn stop_and_damage(member: &mut Server) {
     stop(member);
     flip_table(&data_dir(member));
 }
@@ -167,7 +167,7 @@ fn a_running_leader_that_reads_damage_repairs_itself_and_reports_it() {
     check_healthy(&cluster, &ids, &written);
     let place = cluster[at].line(REPAIRED)["kept"].as_str().unwrap().to_owned();
     assert_eq!(kept(&data), [cluster[at].path(&place)]);
-    assert!(cluster[at].path(&place).join("state/CURRENT").exists());
+    assert!(cluster[at].path(&place).join("member/state/CURRENT").exists());
     let metrics = cluster[at].metrics().unwrap();
     assert_eq!(metrics.integer("kat_repairs_last_day"), Some(1), "{metrics}");
     assert!(!metrics.to_string().contains("CORRUPT"));

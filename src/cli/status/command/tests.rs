@@ -3,7 +3,7 @@
 use jiff::{SignedDuration, Timestamp};
 
 use super::*;
-use kat_node::{Alarm, Backup, Checks, DiskSpace, KatLeader, LargePrefix};
+use kat_server::member::status::facts::{Alarm, Backup, Checks, DiskSpace, KatLeader, LargePrefix};
 use kat_server::member::status::{RowExtras, Survey};
 
 /// The time of the tests.
@@ -72,7 +72,7 @@ fn of(nodes: Vec<NodeStatus>) -> Verdict {
     let row = |node| kat_server::member::status::Row { node, extra: RowExtras::default() };
     let rows = nodes.into_iter().map(row).collect();
     let survey = Survey { cluster: String::new(), now: now(), is_compatible: false, rows };
-    kat_node::judge(survey, ClusterSetup::Nodes, "home".to_owned(), "7f3c-55".to_owned())
+    kat_ops::status::judge(survey, ClusterSetup::Nodes, "home".to_owned(), "7f3c-55".to_owned())
 }
 
 fn cluster(status: &Verdict) -> String {

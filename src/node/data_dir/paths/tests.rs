@@ -12,6 +12,7 @@ use tempfile::TempDir;
 
 use super::{Paths, choose, create_dir_error};
 use kat_server::config::{Config, Inputs, InvalidConfig, Override, Purpose, load};
+use kat_server::data_dir::DataDir;
 
 /// A temporary directory as a machine: `sys` has the system's directories, `home` the user's.
 struct Machine {
@@ -71,11 +72,11 @@ impl Machine {
         let paths = self.choose(purpose, sets).unwrap();
         [
             paths.data_dir,
-            paths.backup_path,
-            paths.pki_dir,
-            paths.volume_base_path,
-            paths.agent_dir,
-            paths.socket,
+            DataDir::new(paths.backup_path),
+            DataDir::new(paths.pki_dir),
+            DataDir::new(paths.volume_base_path),
+            DataDir::new(paths.agent_dir),
+            DataDir::new(paths.socket),
         ]
         .map(|path| path.strip_prefix(self.dir.path()).unwrap().display().to_string())
     }
@@ -196,7 +197,7 @@ fn directories_are_private_to_their_owner() {
     assert_eq!(mode(&paths.data_dir), 0o700);
     assert_eq!(mode(&paths.pki_dir), 0o700);
     assert_eq!(mode(paths.socket.parent().unwrap()) & 0o700, 0o700);
-    let broken = Paths { data_dir: machine.path("file/x"), ..paths.clone() };
+    let broken = Paths { data_dir: DataDir::new(machine.path("file/x")), ..paths.clone() };
     let failure = broken.create().unwrap_err();
     assert_eq!(failure.exit(), 4);
     assert!(failure.to_string().contains("STATE_DIRECTORY moves the default paths"), "{failure}");

@@ -9,6 +9,7 @@ use tempfile::tempdir;
 use super::launch::{Launch, unreadable_settings_error};
 use super::manifest::{ACTIVE_MANIFEST, STOPPED_MANIFEST, read_manifest};
 use super::unit::read_unit;
+use crate::data_dir::{DataDir, marker};
 use crate::dropin::bootstrap::{BootstrapSettings, parse_initial_cluster};
 use crate::dropin::forced::identify_members;
 use crate::dropin::parse::Flags;
@@ -16,7 +17,7 @@ use crate::dropin::settings::{MemberUrls, data_dir, replica_options};
 use crate::dropin::tls::TlsSettings;
 use crate::dropin::url::are_urls_equivalent;
 use crate::errors::{Report, disk};
-use crate::member::{MEMBER, NamedMembers, Origin, marker, transport};
+use crate::member::{NamedMembers, Origin, transport};
 use kat_core::replica;
 use kat_proto::etcdserverpb::Member;
 use kat_upkeep::PeerIdentity;
@@ -31,7 +32,7 @@ pub struct InstalledMember {
     /// The value of `--name`.
     pub name: String,
     /// The absolute path of the data directory on this host.
-    pub data_dir: PathBuf,
+    pub data_dir: DataDir,
     /// The options with which the member opens its store.
     pub options: replica::Options,
     /// The source of these settings.
@@ -106,7 +107,7 @@ impl InstalledMember {
 
         Ok(InstalledMember {
             name: flags.string_value("name").to_owned(),
-            data_dir,
+            data_dir: DataDir::new(data_dir),
             options: replica_options(&flags).map_err(invalid)?,
             urls: MemberUrls::from_flags(&flags).map_err(invalid)?,
             flags,
@@ -132,7 +133,7 @@ impl InstalledMember {
         if let Some(wal_dir) =
             self.flag_path("wal-dir").and_then(|it| absolute(it).ok()).filter(has_parent)
         {
-            marker::ensure_wal_placeholder(&self.data_dir.join(MEMBER), &wal_dir);
+            marker::ensure_wal_placeholder(&self.data_dir.member(), &wal_dir);
         }
     }
 
@@ -173,14 +174,15 @@ impl InstalledMember {
         self.with_transport(async |transport| joining.resolve_origin(transport).await).await
     }
 
-    async fn with_transport<T>(
+    /// Runs `work` with a client that has this member's peer certificate.
+    pub async fn with_transport<T>(
         &self,
         work: impl AsyncFnOnce(&Transport) -> Result<T, Report>,
     ) -> Result<T, Report> {
         // `--peer-auto-tls` writes a certificate, and the data directory must not change.
         let scratch = tempdir().map_err(|why| disk("write into", &env::temp_dir(), &why))?;
         let tls = TlsSettings::from_flags(&self.flags)?.peer;
-        let tls = tls.load_peer_tls(scratch.path(), &self.urls.listen_peers)?;
+        let tls = tls.load_peer_tls(&DataDir::new(scratch.path()), &self.urls.listen_peers)?;
         let transport = transport(tls.client, None)?;
         let result = work(&transport).await;
         transport.stop().await;

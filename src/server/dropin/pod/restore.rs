@@ -7,22 +7,20 @@
 //! - A file beside a snapshot, or in a directory of snapshots, records that UID. An uploaded
 //!   snapshot is deleted.
 
-use std::fs::{self, File};
-use std::io::Seek as _;
+use std::fs;
 use std::path::{Path, PathBuf};
 
-use jiff::Timestamp;
 use tokio_util::sync::CancellationToken;
 
-use super::variables::{PodSettings, RestoreSource, UPLOADED_SNAPSHOT_FILE};
+use super::variables::{PodSettings, RestoreSource};
+use crate::data_dir::{DataDir, DataFile, Scope, Staged};
 use crate::dropin::settings::Settings;
 use crate::errors::{Kind, Report, disk};
-use crate::member::{
-    Origin, SeriesFile, create_from, newest_in_series, open_blocking, revision_after_loss,
-};
+use crate::member::{Origin, open_blocking};
+use crate::restore::{ArchiveSnapshot, NewIdentity, Plan, RestoreOptions, Source, restore};
+use crate::snapshot::{Progress, SeriesFile, newest_in_series};
 use kat_archive::{Archive, RestoreTarget, Scratch};
 use kat_core::engine::synced;
-use kat_core::store::{ImportAs, examine_snapshot, verify_snapshot};
 use kat_proto::paths::with_suffix;
 use kat_upkeep::WaitReason;
 
@@ -38,7 +36,7 @@ pub(super) async fn restore_first_member(
             return restore_from_archive(settings, pod, wanted, text).await.map(Ok);
         }
         RestoreSource::File(path) => (path.clone(), false),
-        RestoreSource::Upload => (settings.data_dir.join(UPLOADED_SNAPSHOT_FILE), true),
+        RestoreSource::Upload => (settings.data_dir.file(DataFile::Upload), true),
     };
 
     if is_upload && !path.exists() {
@@ -74,7 +72,7 @@ async fn restore_from_file(
     let uid = pod.api.stateful_set_uid();
     // A random token gives the new cluster other IDs than any earlier one.
     let token = getrandom::u64().expect("the system has random numbers").to_string();
-    let Origin { identity, genesis, .. } = Origin::alone(&settings.name, pod.set.urls(0), &token);
+    let origin = Origin::alone(&settings.name, pod.set.urls(0), &token);
 
     let restored = open_blocking(move || {
         let is_series = path.is_dir();
@@ -87,17 +85,10 @@ async fn restore_from_file(
 
         let path = if is_series { newest_in_series(&path)? } else { path };
         tracing::info!(event = "restore_started", file = %path.display(), "restoring a snapshot");
-        let revision = verify_snapshot_file(&path, is_upload)?;
-        // The new cluster continues above the revisions that clients of the old one may have seen.
-        let raised = revision_after_loss(revision, Timestamp::now());
-        let revisions_skipped = (raised - revision).unsigned_abs();
-        let import = ImportAs::NewCluster {
-            genesis,
-            revisions_skipped,
-            changes: Vec::new(),
-            keeps_alarms: false,
-        };
-        create_from(&data_dir, identity, open_snapshot_file(&path)?, &import)?;
+        // The upload command has already decided to accept a snapshot without a hash.
+        let options =
+            RestoreOptions { file: path.clone(), skip_hash_check: is_upload, dry_run: false };
+        let raised = restore_into(&data_dir, origin, &options, None)?;
 
         let recorded = if is_upload {
             synced::remove_file(&path)
@@ -116,23 +107,32 @@ async fn restore_from_file(
     Ok(())
 }
 
-/// Verifies a snapshot, and returns its revision. An uploaded snapshot may lack the hash, because
-/// the upload command has already decided to accept it.
-fn verify_snapshot_file(path: &Path, is_upload: bool) -> Result<i64, Report> {
-    let bad = |why: &dyn std::fmt::Display| {
-        let fix = "name an uncompressed file of `snapshot save`; or use KAT_RESTORE=- (the chart's \
-                   startFromSnapshot without a claim), which takes other forms too";
-        let what = format!("{} is not an intact snapshot", path.display());
-        Kind::BAD_SNAPSHOT.report(what, fix).because(why)
-    };
-    if !verify_snapshot(open_snapshot_file(path)?).map_err(|why| bad(&why))? && !is_upload {
-        return Err(bad(&"it does not end with a hash"));
+/// Restores a snapshot into an empty data directory, and returns the new revision. This blocks.
+fn restore_into(
+    data_dir: &DataDir,
+    origin: Origin,
+    options: &RestoreOptions,
+    archived: Option<ArchiveSnapshot>,
+) -> Result<i64, Report> {
+    let progress = Progress::default();
+    let is_raised = archived.is_some();
+    let source = Source::open(options, archived, data_dir, &progress, &mut |_| {})?;
+    let mut plan = Plan::new(&source, data_dir, None, 0);
+    if is_raised {
+        // The archive has raised the revision already.
+        plan.revision_after = source.revision;
     }
-    Ok(examine_snapshot(open_snapshot_file(path)?, &mut |_| {}).map_err(|why| bad(&why))?.revision)
-}
 
-fn open_snapshot_file(path: &Path) -> Result<File, Report> {
-    File::open(path).map_err(|why| disk("read", path, &why))
+    let (changes, complete) = (Vec::new(), &|_: &Staged| Ok(()));
+    let identity = NewIdentity {
+        origin,
+        former_id: None,
+        changes,
+        scope: Scope::Nothing,
+        owner: None,
+        complete,
+    };
+    restore(&source, &plan, identity, &progress).map(|_| plan.revision_after)
 }
 
 /// Creates the first member from the point `wanted` of the archive, which `text` spells.
@@ -147,7 +147,7 @@ async fn restore_from_archive(
     let archive = settings.upkeep.settings.archive.clone().expect("the variables were checked");
     // The token decides the cluster ID, so a repeated restore finds its own ID in the archive.
     let token = format!("{} {text}", pod.api.stateful_set_uid());
-    let Origin { identity, genesis, .. } = Origin::alone(&settings.name, pod.set.urls(0), &token);
+    let origin = Origin::alone(&settings.name, pod.set.urls(0), &token);
 
     let stop = CancellationToken::new();
     // The guard interrupts the blocking restore if this future is dropped.
@@ -156,7 +156,7 @@ async fn restore_from_archive(
     let restored = open_blocking(move || {
         let archive = Archive::open(&archive.in_data_dir(&data_dir), stop)?;
         let all = archive.timelines()?;
-        if all.iter().any(|timeline| timeline.cluster() == Some(identity.cluster.0)) {
+        if all.iter().any(|timeline| timeline.cluster() == Some(origin.identity.cluster.0)) {
             return Err(already_restored_error());
         }
 
@@ -168,18 +168,18 @@ async fn restore_from_archive(
         let failed = |why| disk("write into", &data_dir, &why);
         let mut file = tempfile::tempfile_in(&data_dir).map_err(failed)?;
         // No store runs yet, so the temporary files need not leave any disk space free.
-        let scratch = Scratch { directory: data_dir.clone(), reserve: 0 };
+        let scratch = Scratch { directory: data_dir.to_path_buf(), reserve: 0 };
         let restored = kat_archive::restore(&archive, &all, point, &scratch, &mut file)?;
-        file.rewind().map_err(failed)?;
 
-        // The restore has raised the revision already, so the import skips none.
-        let import = ImportAs::NewCluster {
-            genesis,
-            revisions_skipped: 0,
-            changes: Vec::new(),
-            keeps_alarms: false,
+        let name = archive.settings.location.to_string().into();
+        let options = RestoreOptions { file: name, skip_hash_check: false, dry_run: false };
+        let snapshot = ArchiveSnapshot {
+            file,
+            millis: None,
+            revision: point.revision,
+            certificates: Vec::new(),
         };
-        create_from(&data_dir, identity, file, &import).map(|_| restored)
+        restore_into(&data_dir, origin, &options, Some(snapshot)).map(|_| restored)
     });
 
     let kat_archive::RestoreSummary { timeline, revision, keys, .. } = restored.await?;

@@ -4,10 +4,11 @@ use futures::future::join_all;
 
 use super::variables::PodSettings;
 use super::{compatible, restore};
+use crate::data_dir::member_exists;
 use crate::dropin::settings::Settings;
 use crate::errors::{Kind, Report};
+use crate::member::Origin;
 use crate::member::repair::{Repairs, Sockets};
-use crate::member::{Origin, member_exists};
 use crate::migration::{self, TakeoverPlan};
 use kat_upkeep::scale::{self, StartMode};
 use kat_upkeep::{FIRST_PODS, Network, WaitReason};

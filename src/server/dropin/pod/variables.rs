@@ -2,14 +2,14 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use super::kubernetes::KubernetesClient;
 use crate::config::{MemberSettings, RESTORE_VARIABLE, Repair, STATEFULSET_VARIABLE};
+use crate::data_dir::{DataDir, DataFile, member_exists};
 use crate::dropin::root_password;
 use crate::errors::Report;
-use crate::member::member_exists;
 use crate::migration::TlsFiles;
 use kat_archive::{Moment, RestoreTarget};
 use kat_core::store::unquoted;
@@ -35,9 +35,6 @@ pub(super) enum RestoreSource {
     /// A snapshot that `kat-agent snapshot restore` uploads to [`UPLOADED_SNAPSHOT_FILE`].
     Upload,
 }
-
-/// The name of an uploaded snapshot in the data directory.
-pub(super) const UPLOADED_SNAPSHOT_FILE: &str = "uploaded.db";
 
 impl fmt::Debug for PodSettings {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -133,10 +130,10 @@ pub fn upload_path(
 ) -> Result<Option<PathBuf>, Report> {
     let Some(set) = non_empty_variable(environment, STATEFULSET_VARIABLE) else { return Ok(None) };
     let Some(data_dir) = non_empty_variable(environment, "ETCD_DATA_DIR") else { return Ok(None) };
-    let data_dir = Path::new(data_dir);
+    let data_dir = &DataDir::new(data_dir);
 
     let first = format!("{set}-0");
-    let path = Some(data_dir.join(UPLOADED_SNAPSHOT_FILE));
+    let path = Some(data_dir.file(DataFile::Upload));
     if is_dry_run {
         return Ok(path);
     }

@@ -1,6 +1,5 @@
 //! [`Archiver`]: decides whether this member writes the archive, and if so runs the upload rounds.
 
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -12,7 +11,9 @@ use tokio_util::task::TaskTracker;
 use tonic::Code;
 
 use super::disk::check_archive_disk;
+use super::host::MemberHost;
 use super::standing::ArchiveState;
+use crate::data_dir::DataDir;
 use kat_archive::{
     Archive, CertificateFiles, Error, Fault, Location, Role, Settings, Timeline,
     VerificationResult, Writer, key_fingerprints,
@@ -45,8 +46,9 @@ pub(in crate::member) struct Archiver {
     pub(super) settings: Option<Settings>,
     pub(super) replica: Replica,
     pub(super) peers: Transport,
-    pub(super) data_dir: PathBuf,
+    pub(super) data_dir: DataDir,
     pub(super) files: Option<CertificateFiles>,
+    host: Arc<MemberHost>,
     pub(super) stop: CancellationToken,
     /// The fingerprints of the keys in the key file, at the last upload round.
     pub(super) key_fingerprints: Mutex<Vec<String>>,
@@ -76,11 +78,11 @@ impl Archiver {
     /// Creates the archiver of a member. Without `settings`, the member has no archive.
     pub(in crate::member) fn new(
         settings: Option<&Settings>,
-        replica: &Replica,
-        peers: &Transport,
-        data_dir: PathBuf,
+        (replica, peers): (&Replica, &Transport),
+        data_dir: DataDir,
         files: Option<CertificateFiles>,
         is_forced: bool,
+        host: MemberHost,
     ) -> Arc<Archiver> {
         replica.journal().set_on(settings.is_some());
         // It is not known yet what the archive has, so it may need every revision.
@@ -96,6 +98,7 @@ impl Archiver {
             peers: peers.clone(),
             data_dir,
             files,
+            host: Arc::new(host),
             stop: CancellationToken::new(),
             key_fingerprints: Mutex::default(),
             is_local,
@@ -410,7 +413,9 @@ impl Archiver {
     fn open_writer_and_list(&self, mut slot: WriterGuard, relist: bool) -> Option<WriterGuard> {
         let settings = self.settings.as_ref()?;
         let open = || {
-            let archive = Archive::open_as(settings, Role::Writer, self.stop.clone())?;
+            let mut archive = Archive::open_as(settings, Role::Writer, self.stop.clone())?;
+            archive.host = self.host.clone();
+            archive.site = self.host.site.clone();
             Ok(Writer::new(
                 archive,
                 self.replica.clone(),

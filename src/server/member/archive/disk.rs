@@ -2,26 +2,23 @@
 
 use std::fs;
 use std::os::unix::ffi::OsStrExt as _;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
-use crate::member::data_dir::MEMBER;
+use crate::data_dir::{DataDir, MemberFile};
 use crate::member::mounts::{SeenMount, check_backup_dir, separate_mount_point};
 use kat_archive::{Error, Fault, Location};
 use kat_core::engine::pinned;
 
-/// The file in the `member` directory with the mount point at which the archive was last seen.
-pub const MOUNT_RECORD_FILE: &str = "archive-mount";
-
 /// Refuses an archive directory that lacks its disk, or that the service's sandbox withholds.
 /// Records the mount point of a usable one, because `fstab` need not list it.
-pub(super) fn check_archive_disk(location: &Location, data_dir: &Path) -> Result<(), Error> {
+pub(super) fn check_archive_disk(location: &Location, data_dir: &DataDir) -> Result<(), Error> {
     let Location::Directory(directory) = location else { return Ok(()) };
     if directory.starts_with(data_dir) {
         return Ok(());
     }
 
     // The file is not synced, so a crash can leave it empty.
-    let record = data_dir.join(MEMBER).join(MOUNT_RECORD_FILE);
+    let record = data_dir.member().file(MemberFile::ArchiveMount);
     let known = fs::read_to_string(&record).ok().map(PathBuf::from).filter(|it| it.is_absolute());
     let seen = known.clone().map(|path| SeenMount { path, record: "archive-disk" });
     check_backup_dir("the archive", directory, data_dir, seen).map_err(|report| {

@@ -15,6 +15,7 @@
 
 mod archiver;
 mod disk;
+mod host;
 mod queries;
 mod standing;
 mod start;
@@ -23,7 +24,7 @@ mod verification;
 
 pub(super) use archiver::Archiver;
 pub use archiver::STANDING;
-pub use disk::MOUNT_RECORD_FILE;
+pub(super) use host::MemberHost;
 pub use queries::STATUS;
 pub use standing::{ArchiveState, describe};
 pub use start::{OldArchive, old_archive};

@@ -2,7 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::member::status::{DiagnosisKind, Health, Notes, Part, Sentence, UNTIL_DELETED};
+use crate::data_dir::UNTIL_DELETED;
+use crate::member::status::{DiagnosisKind, Health, Notes, Part, Sentence};
 use kat_archive::{Error, Fault, Summary, VerificationResult, now_millis, short_time};
 use kat_proto::units::{duration, size};
 use kat_wire::api::Gauge;
@@ -119,10 +120,12 @@ impl ArchiveState {
         }
 
         // The other timelines belong to other clusters, such as this one before a restore.
-        for Summary { timeline, bytes, .. } in &self.others {
-            let url = &self.url;
-            let size = size(*bytes);
-            notes.line("Kept", format!("timeline {url}/{timeline} ({size}) until {UNTIL_DELETED}"));
+        for Summary { timeline, bytes, is_replaced, .. } in &self.others {
+            let timeline = format!("{}/{timeline} ({})", self.url, size(*bytes));
+            match is_replaced {
+                true => notes.line("Kept", format!("timeline {timeline} until {UNTIL_DELETED}")),
+                false => notes.line("Timeline", format!("{timeline} is another cluster's")),
+            }
         }
 
         let is_behind = self.behind_seconds > ARCHIVE_LAG_SECONDS_MAX;

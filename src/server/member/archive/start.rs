@@ -6,6 +6,7 @@ use std::time::Duration;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
+use crate::data_dir::DataDir;
 use crate::errors::{Kind, Report, quoted};
 use kat_archive::{Archive, Fault, Key, Role, Settings};
 use kat_core::tasks::spawn_blocking;
@@ -25,7 +26,7 @@ pub struct OldArchive {
 /// not delay the store, and the archive writer checks it later.
 pub async fn old_archive(
     settings: Option<&Settings>,
-    data_dir: &Path,
+    data_dir: &DataDir,
 ) -> Result<Option<OldArchive>, Report> {
     let Some(settings) = settings.map(|it| it.clone().in_data_dir(data_dir)) else {
         return Ok(None);

@@ -117,10 +117,12 @@ impl Archiver {
 
 #[cfg(test)]
 mod tests {
-    use std::path::Path;
 
     use super::*;
+    use crate::data_dir::DataDir;
+    use crate::member::archive::MemberHost;
     use crate::member::member::Member;
+    use crate::member::repair::Repairs;
     use crate::member::tests::{open_member, origin};
     use kat_proto::etcdserverpb::alarm_request::AlarmAction;
     use kat_proto::etcdserverpb::{AlarmRequest, AlarmType, PutRequest};
@@ -135,9 +137,16 @@ mod tests {
         }
     }
 
-    async fn undo_overwrite(member: &Member, data_dir: &Path) -> Result<undo::Report, Error> {
-        let archiver =
-            Archiver::new(None, member.replica(), member.peers(), data_dir.to_owned(), None, false);
+    async fn undo_overwrite(member: &Member, data_dir: &DataDir) -> Result<undo::Report, Error> {
+        let host = MemberHost::new(&Repairs::new(data_dir, false, <_>::default()));
+        let archiver = Archiver::new(
+            None,
+            (member.replica(), member.peers()),
+            data_dir.clone(),
+            None,
+            false,
+            host,
+        );
         let target = undo::Target::Revision(OVERWRITTEN_AT);
         let arguments = undo::Arguments { target, confirm: true, reads_lost: true };
         archiver.handle_undo_query(arguments).await
@@ -159,11 +168,14 @@ mod tests {
         overwrite_key(&member).await;
 
         reader.set_quota(1);
-        assert_eq!(undo_overwrite(&member, folder.path()).await.unwrap_err().fault, Fault::Full);
+        assert_eq!(
+            undo_overwrite(&member, &DataDir::new(folder.path())).await.unwrap_err().fault,
+            Fault::Full
+        );
         assert_eq!(reader.revision(), OVERWRITTEN_AT);
 
         reader.set_quota(1 << 30);
-        let report = undo_overwrite(&member, folder.path()).await.unwrap();
+        let report = undo_overwrite(&member, &DataDir::new(folder.path())).await.unwrap();
         assert_eq!(report.revision_after, Some(OVERWRITTEN_AT + 1));
     }
 
@@ -173,11 +185,14 @@ mod tests {
         overwrite_key(&member).await;
 
         change_alarm(&member, AlarmAction::Activate).await;
-        assert_eq!(undo_overwrite(&member, folder.path()).await.unwrap_err().fault, Fault::Full);
+        assert_eq!(
+            undo_overwrite(&member, &DataDir::new(folder.path())).await.unwrap_err().fault,
+            Fault::Full
+        );
         assert_eq!(member.replica().reader().revision(), OVERWRITTEN_AT);
 
         change_alarm(&member, AlarmAction::Deactivate).await;
-        let report = undo_overwrite(&member, folder.path()).await.unwrap();
+        let report = undo_overwrite(&member, &DataDir::new(folder.path())).await.unwrap();
         assert_eq!(report.revision_after, Some(OVERWRITTEN_AT + 1));
     }
 }

@@ -11,24 +11,26 @@ use jiff::Timestamp;
 use parking_lot::Mutex;
 
 use super::files;
+use crate::data_dir::{
+    DataDir, Kept, MemberDir, MemberFile, Need, Room, is_mount_point, member_exists, size_on_disk,
+};
 use crate::errors::{Kind, Report, disk, quoted};
-use crate::member::data_dir::{LOG, MEMBER, STATE, is_mount_point, member_exists};
 use crate::member::member::{create, open_engines_read_only, store_generations};
 use crate::member::origin::Origin;
-use crate::member::{kept, samples, scrub};
+use crate::member::scrub;
 use crate::process::can_restart;
-use kat_core::engine::{Cause, Generations as _, Panic, ScrubError, free_bytes, pinned, synced};
+use kat_core::engine::{Cause, Generations as _, Panic, ScrubError, pinned, room_to_keep, synced};
 use kat_core::replica::{Clock, Engines, Identity, Replica, ScrubResult, SystemClock};
 use kat_core::store::ScrubMark;
 use kat_core::tasks::spawn_blocking;
-use kat_proto::paths::unless_missing;
 use kat_proto::units::size;
 use kat_upkeep::{Files, Host, MemberPath};
 use kat_wire::api::Transport;
 
 pub(super) struct DataDirHost {
-    data_dir: PathBuf,
-    member_dir: PathBuf,
+    data_dir: DataDir,
+    member_dir: MemberDir,
+    room: Room,
     owns_process: bool,
     /// The result of [`member_and_log_exist`] at startup: whether there was a member, and a raft
     /// log.
@@ -39,8 +41,12 @@ pub(super) struct DataDirHost {
 }
 
 /// Returns whether a data directory has a member, and whether it has a raft log.
-fn member_and_log_exist(data_dir: &Path) -> [bool; 2] {
-    [member_exists(data_dir) == Ok(true), data_dir.join(MEMBER).join(LOG).exists()]
+fn member_and_log_exist(data_dir: &DataDir) -> [bool; 2] {
+    [member_exists(data_dir) == Ok(true), data_dir.member().file(MemberFile::Log).exists()]
+}
+
+fn name_of_time(time: Timestamp) -> String {
+    time.strftime("%Y%m%dT%H%M%SZ").to_string()
 }
 
 /// Writes and syncs an anonymous file in `directory`.
@@ -144,41 +150,26 @@ impl Host for DataDirHost {
     }
 
     fn check_room(&self, bytes: u64, spare: Option<Files>) -> Result<(), Report> {
-        let free = free_bytes(self.store_parent_dir());
-        let kept = kept::list_old_store_dirs(&self.member_dir);
         let spare = spare.map(|files| self.list_directories(files)).unwrap_or_default();
-        let freed = kept.iter().chain(&spare).map(|it| kept::directory_size_bytes(it)).sum();
-        if bytes <= Transport::largest_snapshot(free.saturating_add(freed)) {
+        if bytes <= Transport::largest_snapshot(self.room.available_bytes(Need::NewStore(&spare))) {
             return Ok(());
         }
 
         let why = format!(
             "a new store takes {} and a margin of 4MiB to 64MiB; {} are free",
             size(bytes),
-            size(free)
+            size(self.room.free_bytes())
         );
         let fix = "free space on that file system, and start the member if it is down";
         Err(Kind::NO_SPACE.report("the disk has no room to repair the store", fix).because(why))
     }
 
     fn make_room(&self, bytes: u64, spare: Option<Files>) -> Result<(), Report> {
-        let fits = || bytes <= Transport::largest_snapshot(free_bytes(&self.member_dir));
-
         // The check comes first, so that no file is deleted for a repair that cannot fit anyway.
         self.check_room(bytes, spare)?;
-        kept::delete_old_stores_until(&self.member_dir, fits);
-        if fits() {
-            return Ok(());
-        }
-
-        // The member's own store goes last, and only if the files of earlier stores were not
-        // enough.
-        let spare =
-            spare.into_iter().flat_map(|files| self.list_directories(files)).find(|it| it.exists());
-        let Some(damaged) = spare else { return self.check_room(bytes, None) };
-        let text = "deleting the old store: the disk has no room for both";
-        tracing::warn!(event = "damaged_store_deleted", "{text}");
-        pinned::remove_dir_all(&damaged).map_err(|why| disk("make room in", &self.member_dir, &why))
+        let spare = spare.map(|files| self.list_directories(files)).unwrap_or_default();
+        self.room.make(Need::NewStore(&spare), Transport::space_for_snapshot(bytes));
+        self.check_room(bytes, None)
     }
 
     fn inspect(&self) -> Result<Engines, Report> {
@@ -186,9 +177,14 @@ impl Host for DataDirHost {
     }
 
     fn set_aside(&self, files: Files, began: i64) -> Result<Option<PathBuf>, Report> {
-        let kept =
-            kept::set_aside_damaged_files(&self.member_dir, &self.list_directories(files), began);
-        kept.map_err(|why| disk("move the damaged files in", &self.member_dir, &why))
+        let time = name_of_time(Timestamp::from_second(began).unwrap_or_default());
+        let kept = self.data_dir.set_aside(Kept::Damaged, &time, &self.list_directories(files));
+        let kept = kept.map_err(|why| disk("move the damaged files in", &self.member_dir, &why))?;
+
+        // The kept files must leave room for a snapshot and a backup.
+        self.room.delete_expired();
+        self.room.make(Need::Margin, room_to_keep(size_on_disk(&kept)));
+        Ok(kept.exists().then(|| kept.to_path_buf()))
     }
 
     fn keep_new_cluster(&self) -> Result<(), Report> {
@@ -197,15 +193,8 @@ impl Host for DataDirHost {
     }
 
     fn keep_removed_member(&self) -> Result<(), Report> {
-        let former = self.path(MemberPath::Former);
-        let keep = || {
-            unless_missing(pinned::remove_dir_all(former.join(MEMBER)))?;
-            pinned::create_dir_all(&former)?;
-            // The directory must have a durable name before it holds the only name of a file.
-            synced::sync_directory(&self.data_dir)?;
-            synced::rename(&self.member_dir, &former.join(MEMBER))
-        };
-        keep().map_err(|why| disk("move aside", &self.member_dir, &why))
+        let kept = self.data_dir.set_aside(Kept::Removed, "", &[self.member_dir.to_path_buf()]);
+        kept.map(drop).map_err(|why| disk("move aside", &self.member_dir, &why))
     }
 
     fn create(&self, Identity { cluster, member }: Identity) -> Result<(), Report> {
@@ -214,12 +203,13 @@ impl Host for DataDirHost {
 }
 
 impl DataDirHost {
-    pub(super) fn new(data_dir: &Path, owns_process: bool) -> DataDirHost {
-        let member_dir = data_dir.join(MEMBER);
+    pub(super) fn new(data_dir: &DataDir, room: Room, owns_process: bool) -> DataDirHost {
+        let member_dir = data_dir.member();
         let contents = member_and_log_exist(data_dir);
         DataDirHost {
-            data_dir: data_dir.into(),
+            data_dir: data_dir.clone(),
             member_dir,
+            room,
             owns_process,
             contents,
             pending: <_>::default(),
@@ -232,10 +222,8 @@ impl DataDirHost {
         if let Files::Store(generation) = files {
             return vec![store_generations(&self.member_dir).place(generation).into()];
         }
-        let entries = fs::read_dir(&self.member_dir).into_iter().flatten().flatten();
-        let stores = entries.filter(|it| it.file_name().to_string_lossy().starts_with(STATE));
         let log = (files == Files::Member).then(|| self.path(MemberPath::Log));
-        log.into_iter().chain(stores.map(|it| it.path())).collect()
+        log.into_iter().chain(self.member_dir.stores()).collect()
     }
 
     /// Returns the member directory, or the data directory if there is no member directory yet. A
@@ -251,32 +239,18 @@ impl DataDirHost {
     fn set_aside_new_cluster(&self) -> io::Result<()> {
         // The time at which the old cluster made contact is the same for each attempt.
         let called = fs::metadata(self.path(MemberPath::OldCluster))?.modified()?;
-        let time = Timestamp::try_from(called).unwrap_or_default().strftime("%Y%m%dT%H%M%SZ");
-        let member_dir = &self.member_dir;
-        let name = format!("new-cluster-{time}");
-        let kept = member_dir.join(&name);
-        let unfinished = member_dir.join(format!("{name}.new"));
+        let time = name_of_time(Timestamp::try_from(called).unwrap_or_default());
 
-        let mut parts =
-            self.list_directories(Files::Member).into_iter().filter(|part| part.exists());
-        if kept.exists() {
+        let mut parts = self.list_directories(Files::Member);
+        parts.retain(|part| part.exists());
+        if self.data_dir.kept_dir(Kept::NewCluster, &time).exists() {
             // These files are of an interrupted attempt to create the new member, which never ran.
-            return parts.try_for_each(pinned::remove_dir_all);
-        }
-
-        // The files are gathered under a temporary name, so that `kept` exists only when it is
-        // complete.
-        let inside = unfinished.join(MEMBER);
-        pinned::create_dir_all(&inside)?;
-        synced::sync_directory(&unfinished)?;
-        synced::sync_directory(member_dir)?;
-        for part in parts {
-            synced::rename(&part, &inside.join(part.file_name().unwrap_or_default()))?;
+            return parts.into_iter().try_for_each(pinned::remove_dir_all);
         }
 
         // The sampled revisions are not those of the old cluster.
-        pinned::remove_file(member_dir.join(samples::REVISION_TIMES_FILE)).ok();
-        synced::rename(&unfinished, &kept)?;
+        parts.push(self.member_dir.file(MemberFile::RevisionTimes));
+        let kept = self.data_dir.set_aside(Kept::NewCluster, &time, &parts)?;
 
         let path = kept.display().to_string();
         let hint = format!("kat-agent snapshot save FILE --data-dir {}", quoted(&kept));

@@ -9,8 +9,7 @@ mod files;
 mod repairs;
 mod standby;
 
-pub(crate) use files::SCRUB_RESULT_FILE;
-pub use files::{PEERS, RECORD, read_peers, remove_state_file, resolve_member_path, write_peers};
+pub use files::{read_peers, remove_state_file, resolve_member_path, write_peers};
 pub use kat_upkeep::MemberPath;
 pub use repairs::Repairs;
 pub use standby::Sockets;

@@ -1,7 +1,6 @@
 //! [`Repairs`]: connects the repairs of a member to its start, its tasks and its status.
 
 use std::ops::Deref;
-use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,9 +11,8 @@ use sd_notify::NotifyState;
 use super::disk::DataDirHost;
 use super::files;
 use super::standby::{Sockets, StandbyServer};
+use crate::data_dir::{DataDir, Room};
 use crate::errors::Report;
-use crate::member::data_dir::MEMBER;
-use crate::member::kept;
 use crate::member::member::Member;
 use crate::member::status::{DiagnosisKind, Fix, Health, Notes, Part, Sentence};
 use crate::process::{notify, set_disk_failure_handler};
@@ -30,8 +28,11 @@ use kat_upkeep::repair::{
 use kat_upkeep::succession::is_joining;
 use kat_wire::api::Transport;
 
-/// How often the kept files of earlier stores are checked for their age and their space.
-const OLD_STORE_PRUNE_INTERVAL: Duration = Duration::from_secs(60);
+/// How often the store is checked for growth, and the least growth for which files are deleted.
+const GROWTH_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const STORE_GROWTH_BYTES_MIN: u64 = 8 << 20;
+/// The kept stores are checked for their age once in this many checks.
+const CHECKS_PER_EXPIRY: u64 = 60;
 
 /// A member's automatic repair: its [`Repairer`], its data directory, and the standby server that
 /// responds during a repair. Clones share this state.
@@ -39,7 +40,8 @@ const OLD_STORE_PRUNE_INTERVAL: Duration = Duration::from_secs(60);
 pub struct Repairs {
     repairer: Arc<Repairer>,
     standby: Arc<StandbyServer>,
-    data_dir: PathBuf,
+    data_dir: DataDir,
+    room: Room,
     /// Whether the member owns the process, and so may handle its panics and notify systemd.
     /// `false` for an embedded member.
     owns_process: bool,
@@ -56,10 +58,11 @@ impl Deref for Repairs {
 impl Repairs {
     /// Creates a member's repair state from the state files in `data_dir`, which need not exist. If
     /// `owns_process` is set, also installs the process's handler for disk failures.
-    pub fn new(data_dir: &Path, owns_process: bool, mut setup: Setup) -> Repairs {
+    pub fn new(data_dir: &DataDir, owns_process: bool, mut setup: Setup) -> Repairs {
         setup.is_service = owns_process && std::env::var_os("NOTIFY_SOCKET").is_some();
-        let repairer =
-            Arc::new(Repairer::new(Arc::new(DataDirHost::new(data_dir, owns_process)), setup));
+        let room = Room::new(data_dir);
+        let host = DataDirHost::new(data_dir, room.clone(), owns_process);
+        let repairer = Arc::new(Repairer::new(Arc::new(host), setup));
 
         if owns_process {
             let weak = Arc::downgrade(&repairer);
@@ -68,12 +71,23 @@ impl Repairs {
             }));
         }
 
-        Repairs { repairer, standby: Arc::default(), data_dir: data_dir.to_owned(), owns_process }
+        Repairs {
+            repairer,
+            standby: Arc::default(),
+            data_dir: data_dir.clone(),
+            room,
+            owns_process,
+        }
     }
 
     /// Returns the data directory.
-    pub fn data_dir(&self) -> &Path {
+    pub fn data_dir(&self) -> &DataDir {
         &self.data_dir
+    }
+
+    /// Returns the space on the member's disk.
+    pub fn room(&self) -> &Room {
+        &self.room
     }
 
     /// Opens the member with `open`, through [`repair::open`], which repairs it first if needed.
@@ -144,7 +158,7 @@ impl Repairs {
         // `false` says that the member is open, not closed for a repair.
         member.api().add_gauges(move || for_metrics.gauges(false));
 
-        let pruning = run_old_store_pruning(self.data_dir.join(MEMBER), replica.reader().clone());
+        let pruning = keep_room(self.room.clone(), replica.reader().clone());
 
         async move {
             // A store that is always alone leaves the files of an earlier cluster as they are.
@@ -178,12 +192,24 @@ async fn repair_if_snapshot_needs_room(
     }
 }
 
-async fn run_old_store_pruning(member_dir: PathBuf, reader: Reader) {
-    loop {
-        tokio::time::sleep(OLD_STORE_PRUNE_INTERVAL).await;
-        let member_dir = member_dir.clone();
+/// Makes room for a growing store, and deletes the kept stores that have expired. Never returns.
+async fn keep_room(room: Room, reader: Reader) {
+    // Growth counts from the store's smallest size since room was last made.
+    let mut smallest = reader.stored_bytes();
+    for check in 1_u64.. {
+        tokio::time::sleep(GROWTH_CHECK_INTERVAL).await;
         let bytes = reader.stored_bytes();
-        spawn_blocking(move || kept::prune_old_stores(&member_dir, bytes)).await.ok();
+        smallest = smallest.min(bytes);
+        let growth = bytes - smallest;
+        if STORE_GROWTH_BYTES_MIN <= growth {
+            smallest = bytes;
+            let room = room.clone();
+            spawn_blocking(move || room.follow_growth(bytes, growth)).await.ok();
+        }
+        if check.is_multiple_of(CHECKS_PER_EXPIRY) {
+            let room = room.clone();
+            spawn_blocking(move || room.delete_expired()).await.ok();
+        }
     }
 }
 
@@ -251,8 +277,8 @@ mod tests {
     use kat_upkeep::MemberPath;
     use kat_upkeep::repair::{Damage, Repair, on_crash};
 
-    fn open(data_dir: &Path, setting: Repair) -> Repairs {
-        fs::create_dir_all(data_dir.join(MEMBER)).unwrap();
+    fn open(data_dir: &DataDir, setting: Repair) -> Repairs {
+        fs::create_dir_all(data_dir.member()).unwrap();
         let named_urls = vec!["http://a:1".to_owned(), "http://b:1".to_owned()];
         let peer_urls = named_urls[..1].to_vec();
         Repairs::new(data_dir, false, Setup { setting, peer_urls, named_urls, ..Setup::default() })
@@ -261,7 +287,7 @@ mod tests {
     #[test]
     fn an_interrupted_repair_counts_once_and_the_third_in_a_day_is_refused() {
         let folder = tempfile::tempdir().unwrap();
-        let start = || open(folder.path(), Repair::Store);
+        let start = || open(&DataDir::new(folder.path()), Repair::Store);
         let damage = Damage::new(Fault::Store, "a bad block");
         for _repair in 0..2 {
             (0..3).for_each(|_kill| start().begin(&damage).unwrap());
@@ -282,22 +308,22 @@ mod tests {
         let damage = Damage::new(Fault::Store, "a bad block");
         let stale = Damage { is_stale: true, ..damage.clone() };
         for (damage, count) in [(&stale, 0), (&damage, 1), (&damage, 2), (&stale, 2)] {
-            open(folder.path(), Repair::Store).begin(damage).unwrap();
-            open(folder.path(), Repair::Store).finish().unwrap();
-            assert_eq!(open(folder.path(), Repair::Store).recent().len(), count);
+            open(&DataDir::new(folder.path()), Repair::Store).begin(damage).unwrap();
+            open(&DataDir::new(folder.path()), Repair::Store).finish().unwrap();
+            assert_eq!(open(&DataDir::new(folder.path()), Repair::Store).recent().len(), count);
         }
     }
 
     #[test]
     fn a_repair_that_is_not_possible_has_a_reason() {
         let folder = tempfile::tempdir().unwrap();
-        let why = |setting, fault| open(folder.path(), setting).hindrance(fault);
+        let why = |setting, fault| open(&DataDir::new(folder.path()), setting).hindrance(fault);
         assert!(why(Repair::Off, Fault::Store).unwrap().contains("off"));
         assert!(why(Repair::Store, Fault::Log).unwrap().contains("replace"));
         assert_eq!(why(Repair::Store, Fault::Store), None);
         for (is_forced, reason) in [(false, "no other voter"), (true, "--force-new-cluster")] {
             let setup = Setup { setting: Repair::Replace, is_forced, ..Setup::default() };
-            let repairs = Repairs::new(folder.path(), false, setup);
+            let repairs = Repairs::new(&DataDir::new(folder.path()), false, setup);
             assert!(repairs.hindrance(Fault::Store).unwrap().contains(reason));
         }
     }
@@ -308,11 +334,11 @@ mod tests {
         let panic = Cause::Damaged(folder.path().join("member/state.1")).with("checksum");
         let damage = Damage::new(Fault::Store, &panic.text);
         for _import in 0..2 {
-            let repairs = open(folder.path(), Repair::Store);
+            let repairs = open(&DataDir::new(folder.path()), Repair::Store);
             repairs.begin(&damage).unwrap();
             assert!(on_crash(&repairs, &panic).is_some());
         }
-        let refused = open(folder.path(), Repair::Store).begin(&damage);
+        let refused = open(&DataDir::new(folder.path()), Repair::Store).begin(&damage);
         assert_eq!(refused.unwrap_err().code, "KAT-E0313");
     }
 
@@ -320,9 +346,9 @@ mod tests {
     fn only_lost_data_that_the_setting_covers_restarts_the_member() {
         let folder = tempfile::tempdir().unwrap();
         let restarts = |setting, cause: Cause| {
-            on_crash(&open(folder.path(), setting), &cause.with("")).is_some()
+            on_crash(&open(&DataDir::new(folder.path()), setting), &cause.with("")).is_some()
         };
-        let path = |name| folder.path().join(MEMBER).join(name);
+        let path = |name| folder.path().join("member").join(name);
         for cause in [Cause::DiskFull, Cause::Disk, Cause::Damaged(path("superseded/state"))] {
             assert!(!restarts(Repair::Replace, cause));
         }

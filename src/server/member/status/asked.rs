@@ -26,6 +26,8 @@ pub struct PingResponse {
     pub started: Option<Timestamp>,
     /// Whether a linearizable read has just succeeded.
     pub is_current: bool,
+    /// Whether the member belongs to a node.
+    pub is_node: bool,
     /// The URL at which the command has reached the member; `None` for the node on the local
     /// machine. The command sets it, not the member.
     pub url: Option<String>,
@@ -42,6 +44,7 @@ impl PingResponse {
             cluster: own.cluster.to_string(),
             started: Some(observer.started),
             is_current: checks::probe_linearizable_read(observer).await,
+            is_node: observer.is_of_node(),
             url: None,
         }
     }

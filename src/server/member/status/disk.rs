@@ -1,7 +1,6 @@
 //! [`DiskUsageMonitor`]: the real size of a member's files, and the files that kat has set aside.
 //!
-//! `dbSize` counts rows before their compression, and no other file. Code that leaves a file behind
-//! adds its name to [`SET_ASIDE_FILE_PATTERNS`], so that the status accounts for all disk space.
+//! `dbSize` counts rows before their compression, and no other file.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf, absolute};
@@ -13,48 +12,20 @@ use serde::Serialize;
 use tokio::time::sleep;
 
 use super::survey::Notes;
-use crate::member::data_dir::{LOG, MEMBER, STATE};
-use crate::member::kept;
+use crate::data_dir::{DataDir, Kept, KeptFile, MemberFile, size_on_disk};
 use kat_core::store::Reader;
 use kat_core::tasks::spawn_blocking;
 use kat_proto::units::size;
 use kat_wire::api::Gauge;
-
-/// The status text after "until", for set-aside files that kat never deletes.
-pub const UNTIL_DELETED: &str = "you delete it";
-/// The status text after "until", for etcd's old files, which stay until the migration is finished.
-pub const UNTIL_FINISHED: &str = "the migration is finished";
-const UNTIL_SPACE_NEEDED_TEXT: &str = "the disk needs the space";
-
-/// The patterns of files that may stay in a data directory, each with the condition on which it is
-/// deleted. Unfinished files that the next start removes are not listed.
-const SET_ASIDE_FILE_PATTERNS: [(&str, &str); 14] = [
-    ("member/superseded*", "it is a week old, or the disk needs the space"),
-    ("member/damaged-*", UNTIL_SPACE_NEEDED_TEXT),
-    ("member.removed*", UNTIL_SPACE_NEEDED_TEXT),
-    ("member/*.imported", UNTIL_FINISHED),
-    ("member/wal/*.imported", UNTIL_FINISHED),
-    ("member/forked-*", UNTIL_DELETED),
-    ("member/replaced-*", UNTIL_DELETED),
-    ("member/new-cluster-*", UNTIL_DELETED),
-    // The store of a node before its `join`, and of any member before a restore.
-    ("member-*", UNTIL_DELETED),
-    // An interrupted first start, if the member has come from elsewhere since.
-    ("member.new*", UNTIL_DELETED),
-    ("member/new*", UNTIL_DELETED),
-    // The manual tells the operator to create these two.
-    ("restored*", UNTIL_DELETED),
-    ("stock-etcd*", UNTIL_DELETED),
-    ("uploaded.db*", UNTIL_DELETED),
-];
 
 /// How often the files are measured for the metrics, which must not wait for a disk.
 const DISK_MEASURE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Measures the disk usage of a member's files, and keeps the last measurement.
 pub(in crate::member) struct DiskUsageMonitor {
-    member_dir: PathBuf,
-    patterns: Mutex<Vec<(PathBuf, &'static str)>>,
+    data_dir: DataDir,
+    /// The directories of kept files outside the data directory.
+    elsewhere: Mutex<Vec<(Kept, PathBuf)>>,
     last: Mutex<Option<DiskMeasurement>>,
     /// Held during a measurement, so that a disk that hangs blocks only one thread.
     measuring: Arc<tokio::sync::Mutex<()>>,
@@ -81,21 +52,19 @@ struct SetAsideFile {
 }
 
 impl DiskUsageMonitor {
-    pub(super) fn new(data_dir: &Path) -> DiskUsageMonitor {
-        let disk = DiskUsageMonitor {
-            member_dir: data_dir.join(MEMBER),
-            patterns: Mutex::default(),
+    pub(super) fn new(data_dir: &DataDir) -> DiskUsageMonitor {
+        DiskUsageMonitor {
+            data_dir: absolute(data_dir).map_or_else(|_| data_dir.clone(), DataDir::new),
+            elsewhere: Mutex::default(),
             last: Mutex::default(),
             measuring: Arc::default(),
-        };
-        for (pattern, until) in SET_ASIDE_FILE_PATTERNS {
-            disk.add_set_aside_pattern(&data_dir.join(pattern), until);
         }
-        disk
     }
 
-    pub(super) fn add_set_aside_pattern(&self, pattern: &Path, until: &'static str) {
-        self.patterns.lock().push((absolute(pattern).unwrap_or_else(|_| pattern.into()), until));
+    pub(super) fn add_directory(&self, kind: Kept, directory: &Path) {
+        self.elsewhere
+            .lock()
+            .push((kind, absolute(directory).unwrap_or_else(|_| directory.into())));
     }
 
     /// Measures the files periodically. Never returns.
@@ -122,26 +91,22 @@ impl DiskUsageMonitor {
 
     /// Measures the store, the raft log and the set-aside files. This blocks.
     fn read_file_sizes(&self, conversion_waits: bool) -> DiskMeasurement {
-        let patterns = self.patterns.lock().clone();
-        let mut found = BTreeMap::new();
-        // `until` is the status text that says how long the matching files are kept.
-        for (pattern, until) in patterns {
-            for path in list_matching_paths(&pattern) {
-                // Through a link, two patterns may reach the same file.
-                found.entry(path.canonicalize().unwrap_or(path)).or_insert(until);
-            }
-        }
+        let elsewhere = self.elsewhere.lock().clone();
+        let elsewhere = elsewhere.iter().flat_map(|(kind, directory)| kind.list_in(directory));
+        // Through a link, a file may be listed twice.
+        let real = |kept: KeptFile| (kept.path.canonicalize().unwrap_or(kept.path), kept.kind);
+        let found: BTreeMap<_, _> =
+            self.data_dir.kept_files().into_iter().chain(elsewhere).map(real).collect();
 
-        let set_aside = |(path, until): (PathBuf, _)| SetAsideFile {
-            bytes: path_size_bytes(&path),
+        let set_aside = |(path, kind): (PathBuf, Kept)| SetAsideFile {
+            bytes: size_on_disk(&path),
             path: path.display().to_string(),
-            until,
+            until: kind.until(),
         };
-        // A second store directory exists while a snapshot is received.
-        let stores = list_matching_paths(&self.member_dir.join(format!("{STATE}*")));
+        let member_dir = self.data_dir.member();
         DiskMeasurement {
-            store_bytes: stores.iter().map(|store| path_size_bytes(store)).sum(),
-            log_bytes: path_size_bytes(&self.member_dir.join(LOG)),
+            store_bytes: member_dir.stores().iter().map(|store| size_on_disk(store)).sum(),
+            log_bytes: size_on_disk(&member_dir.file(MemberFile::Log)),
             conversion_waits,
             set_aside: found.into_iter().map(set_aside).collect(),
         }
@@ -176,23 +141,4 @@ impl DiskUsageMonitor {
         ];
         gauges.map(|(name, help, value)| (name, help, value.cast_signed())).into()
     }
-}
-
-/// Lists the paths that match a pattern. The last `*` in its file name stands for any text.
-fn list_matching_paths(pattern: &Path) -> Vec<PathBuf> {
-    let name = pattern.file_name().unwrap_or_default().to_string_lossy();
-    let Some((start, end)) = name.rsplit_once('*') else { return Vec::new() };
-    let entries = pattern.with_file_name("").read_dir().into_iter().flatten().flatten();
-    let is_match = |name: &str| name.strip_prefix(start).is_some_and(|rest| rest.ends_with(end));
-    entries
-        .filter(|entry| is_match(&entry.file_name().to_string_lossy()))
-        .map(|entry| entry.path())
-        .collect()
-}
-
-/// Returns the size of a file, or the total size of the files below a directory, in bytes.
-fn path_size_bytes(path: &Path) -> u64 {
-    path.metadata().map_or(0, |found| {
-        if found.is_dir() { kept::directory_size_bytes(path) } else { found.len() }
-    })
 }

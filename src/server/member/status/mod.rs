@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   timeline.rs ─ checks.rs ─▶ own.rs ─┐
-//!                           others.rs ─┴─▶ Survey ──▶ the verdict, in `kat_node`
+//!                           others.rs ─┴─▶ Survey ──▶ the verdict, in `kat_ops`
 //! ```
 //!
 //! A member collects its own facts (`own.rs`), checks that it replicates and reaches the voters
@@ -41,7 +41,6 @@ mod timeline;
 pub use asked::PingResponse;
 pub use checks::{APPLY_WITHIN, ELECTION_MAX, PeerUnreachable, reason};
 pub use diagnosis::{Diagnosis, DiagnosisKind, Fix};
-pub use disk::{UNTIL_DELETED, UNTIL_FINISHED};
 pub use facts::Health;
 pub use observer::Observer;
 pub use samples::Sample;

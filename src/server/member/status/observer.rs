@@ -1,6 +1,6 @@
 //! [`Observer`]: the state that a member keeps for the status, and the way to add to it.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,6 +15,8 @@ use super::samples::{LoadSamples, Sample};
 use super::space::FullStoreUsage;
 use super::survey::Notes;
 use super::timeline::StatusHistory;
+use crate::data_dir::{DataDir, Kept};
+use crate::member::lineage::Fence;
 use kat_core::replica::Replica;
 use kat_wire::api::{Api, Listener, Tls, Transport};
 
@@ -27,7 +29,7 @@ pub struct Observer {
     pub(super) replica: Replica,
     pub(super) peers: Transport,
     pub(super) api: Api,
-    pub(super) data_dir: PathBuf,
+    pub(super) data_dir: DataDir,
     pub(super) heartbeat: Duration,
     pub(super) started: Timestamp,
     pub(super) timeline: StatusHistory,
@@ -36,6 +38,8 @@ pub struct Observer {
     pub(super) disk: Arc<DiskUsageMonitor>,
     /// The certificates that the member presents.
     pub certificates: Arc<OwnCertificates>,
+    /// What the member knows of clusters that have replaced one another.
+    pub fence: Arc<Fence>,
     additions: Mutex<StatusHooks>,
 }
 
@@ -53,10 +57,11 @@ impl Observer {
         replica: Replica,
         peers: Transport,
         api: Api,
-        data_dir: &Path,
+        data_dir: &DataDir,
         heartbeat: Duration,
     ) -> Arc<Observer> {
         Arc::new(Observer {
+            fence: Arc::new(Fence::new(replica.clone(), peers.clone(), data_dir)),
             replica,
             peers,
             api,
@@ -78,10 +83,14 @@ impl Observer {
         self.additions.lock().sources.push(Arc::new(source));
     }
 
-    /// Makes the status list the files that match `pattern` as kept but unused. `until` is the text
-    /// that says when they are deleted. The last `*` in the pattern's file name matches any text.
-    pub fn add_set_aside(&self, pattern: &Path, until: &'static str) {
-        self.disk.add_set_aside_pattern(pattern, until);
+    /// Returns whether a node has registered its facts.
+    pub(super) fn is_of_node(&self) -> bool {
+        self.additions.lock().completion.is_some()
+    }
+
+    /// Makes the status list the kept files of a directory outside the data directory.
+    pub fn add_kept_files(&self, kind: Kept, directory: &Path) {
+        self.disk.add_directory(kind, directory);
     }
 
     /// Sets the callback with which a KAT node adds the facts that only nodes have, such as

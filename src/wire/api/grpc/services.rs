@@ -138,6 +138,7 @@ impl Services {
             budget,
             options,
             pool: unsent.pool.clone(),
+            is_holding: <_>::default(),
             audience: Default::default(),
             plaintext_url: std::sync::OnceLock::new(),
             client_tls: std::sync::OnceLock::new(),

@@ -24,7 +24,7 @@ pub(crate) const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 /// The size of an HTTP/2 frame header, in bytes: length, type, flags and stream ID.
 pub(crate) const FRAME_HEADER_BYTES: usize = 9;
 /// The frame type HEADERS, which begins a request, and its flags.
-const HEADERS_FRAME_TYPE: u8 = 1;
+pub(super) const HEADERS_FRAME_TYPE: u8 = 1;
 const PADDED_FLAG: u8 = 0x8;
 const PRIORITY_FLAG: u8 = 0x20;
 const PRIORITY_FIELD_BYTES: usize = 5;

@@ -35,6 +35,7 @@ use crate::api::http::router::ClientHttpRoutes;
 use crate::api::listen::authority::AuthorityRewriter;
 use crate::api::listen::batching::BatchedWriter;
 use crate::api::listen::clients::ClientSlot;
+use crate::api::listen::early::await_request;
 use crate::api::listen::frames::FrameMerger;
 use crate::api::listen::half_close::ResponseState;
 use crate::api::listen::listener::Protocols;
@@ -70,6 +71,9 @@ const SHUTDOWN_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// The maximum number of open streams on a connection without gRPC calls. An HTTP client has only a
 /// few requests open at once.
 const NON_GRPC_STREAMS_MAX: usize = 16;
+
+/// The calls that `kat-agent status` makes.
+const STATUS_PATHS: [&str; 2] = ["/kat.query.Query/Ask", "/etcdserverpb.Auth/Authenticate"];
 
 /// The length of the HTTP/2 preface.
 const PREFACE_BYTES: u64 = 24;
@@ -175,6 +179,20 @@ impl ServerState {
         }
         ServerState { services, routes, protocol, streams_max: http2.streams_max }
     }
+
+    async fn keep_silent_while_starting(
+        &self,
+        io: Box<dyn AnyIo>,
+        stop: &CancellationToken,
+    ) -> Box<dyn AnyIo> {
+        let member = &self.services.member;
+        if !*member.is_holding.borrow() {
+            return io;
+        }
+        let ready =
+            async { stop.run_until_cancelled(member.await_ready()).await.unwrap_or_default() };
+        boxed(await_request(io, ready)).await
+    }
 }
 
 /// A connection of a client.
@@ -185,6 +203,8 @@ struct Connection {
     dispatcher: Dispatcher,
     gateway: Gateway,
     unsent: Arc<UnsentBytes>,
+    /// Whether the connection was accepted while the member held requests.
+    is_early: bool,
 }
 
 impl Connection {
@@ -203,7 +223,8 @@ impl Connection {
             stop.clone(),
         );
         let gateway = Gateway::new(Arc::clone(services), &client, Arc::clone(&unsent), stop);
-        Connection { shared, client, protocols, dispatcher, gateway, unsent }
+        let is_early = *services.member.is_holding.borrow();
+        Connection { shared, client, protocols, dispatcher, gateway, unsent, is_early }
     }
 
     /// Responds to a request, once the client has read enough of the earlier responses.
@@ -211,6 +232,10 @@ impl Connection {
         &self,
         mut request: Box<http::Request<InboundBody>>,
     ) -> http::Response<CountedBody> {
+        if self.is_early && !STATUS_PATHS.contains(&request.uri().path()) {
+            boxed(self.shared.services.member.await_ready()).await;
+        }
+
         let is_call = self.is_grpc_call(&request);
         if is_call {
             drop_unused_headers(request.headers_mut());
@@ -308,6 +333,7 @@ pub(crate) async fn serve_client_connection(
     let flow = Flow::unique().of_client(client.remote.map(|remote| remote.ip()));
     let usage = slot.as_ref().map(|slot| Arc::clone(&slot.usage));
 
+    let io = shared.keep_silent_while_starting(io, &stop).await;
     // Under a memory limit, a client that does not read must not hold a batch. A connection without
     // a slot is in memory, and has no system calls to save.
     let io = BatchedWriter::new(io, budget::limit().is_none() && slot.is_some());

@@ -10,12 +10,13 @@
 //! answer a client that has closed its sending side (`half_close.rs`), and limit the memory of
 //! reset streams (`resets.rs`). Large frames are sent in batches (`batching.rs`). The HTTP/2
 //! settings are in `net/http2.rs`. Without TLS, a node asks which local user has connected
-//! (`local_users.rs`, `socket_owner.rs`).
+//! (`local_users.rs`, `socket_owner.rs`). A member that is not ready stays silent (`early.rs`).
 
 pub(super) mod authority;
 mod batching;
 pub(super) mod clients;
 pub(super) mod connection;
+mod early;
 pub(super) mod frames;
 mod half_close;
 pub(super) mod handshake;

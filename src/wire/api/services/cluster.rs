@@ -21,6 +21,8 @@ use kat_proto::etcdserverpb::cluster_server::Cluster;
 use kat_proto::ids::{LogIndex, MemberId};
 use kat_proto::kat::log::{MemberAdd, MemberPromote, MemberRemove, MemberUpdate};
 
+/// How many members may join at a time, beyond the limit of learners.
+const JOINING_LEARNERS_MAX: u32 = 8;
 /// How long a peer connection must have lasted to count in the quorum check; etcd's value.
 const STABLE_CONNECTION_AGE: Duration = Duration::from_secs(5);
 
@@ -170,6 +172,7 @@ impl Cluster for ClusterService {
         request: Request<pb::MemberAddRequest>,
     ) -> Result<Response<pb::MemberAddResponse>, Status> {
         let credentials = Credentials::from_request(&request);
+        let is_command = request.metadata().contains_key("kat-command");
         let pb::MemberAddRequest { peer_ur_ls, is_learner } = request.into_inner();
         let peer_ur_ls = validate::normalize_peer_urls(&peer_ur_ls)?;
         self.member.check_admin(&credentials).await?;
@@ -183,7 +186,11 @@ impl Cluster for ClusterService {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos();
         let id = MemberId::derived(&peer_ur_ls, &now.to_string());
         let member = pb::Member { id: id.0, peer_ur_ls, is_learner, ..pb::Member::default() };
-        let learners_max = self.member.options.learners_max;
+        let mut learners_max = self.member.options.learners_max;
+        // The learner of `recover --join` promotes itself. Stock members apply their own limit.
+        if is_command && !self.member.replica.reader().is_compatible() {
+            learners_max = learners_max.saturating_add(JOINING_LEARNERS_MAX);
+        }
         // With `replaces: 0`, the new member replaces no other.
         let add = MemberAdd { member: Some(member.clone()), learners_max, replaces: 0 };
 

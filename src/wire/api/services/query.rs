@@ -22,9 +22,17 @@ impl Query for QueryService {
         let QueryService(member) = self;
         let credentials = Credentials::from_request(&request);
         let QueryRequest { name, arguments } = request.get_ref();
+        // A member that is not ready may have outdated users, so it shows no key to any of them.
+        let is_early = *member.is_holding.borrow();
+        if is_early && !matches!(name.as_str(), "ping" | "status") {
+            member.await_ready().await;
+        }
         let name = match (credentials.access(), name.as_str()) {
             (ClientAccess::Monitoring, "ping") => "ping",
             (ClientAccess::Monitoring, "status") => PUBLIC_STATUS_QUERY,
+            (_, "status") if is_early => {
+                member.check_admin(&credentials).await.and(Ok(PUBLIC_STATUS_QUERY))?
+            }
             (_, name) => member.check_admin(&credentials).await.and(Ok(name))?,
         };
 

@@ -97,6 +97,11 @@ impl Transport {
     pub fn largest_snapshot(free: u64) -> u64 {
         room::largest_fitting_snapshot(free)
     }
+
+    /// Returns the disk space that a snapshot of `bytes` needs, with its margin.
+    pub fn space_for_snapshot(bytes: u64) -> u64 {
+        room::space_needed(bytes)
+    }
 }
 
 /// Serves `POST /raft/snapshot`: receives a snapshot, and responds once it is installed.

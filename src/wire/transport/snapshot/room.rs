@@ -105,7 +105,7 @@ fn engine_overhead_bytes(bytes: u64) -> u64 {
 }
 
 /// Returns the free space that a snapshot of this size needs.
-fn space_needed(size: u64) -> u64 {
+pub(super) fn space_needed(size: u64) -> u64 {
     size.saturating_add(
         engine_overhead_bytes(size)
             + (size / 4).clamp(DISK_MARGIN_BYTES_MIN, DISK_MARGIN_BYTES_MAX),

@@ -333,3 +333,43 @@ fn an_upgrade_loses_no_write_and_admits_old_certificates_until_a_rotation() {
     forge(&host, &nodes[0].data_dir().join("pki"), "unrecorded", &[]);
     assert!(put(2, "new/bob", "a") && !put(2, "unrecorded", "a"));
 }
+
+#[test]
+fn a_node_that_has_replaced_another_is_not_listed_as_revoked() {
+    let host = secured();
+    let (b, c) = (node(&host, B), node(&host, C));
+    let (_first, _second, mut third) = (host.init(), b.join(), c.join());
+    third.kill();
+    fs::remove_dir_all(c.data_dir()).unwrap();
+    remove(&b, "node-c");
+    until("the name is revoked", || (states(&host, "node-c") == ["revoked"]).then_some(()));
+
+    let _third = c.join();
+    until("the new node is listed", || {
+        states(&host, "node-c").contains(&"member".into()).then_some(())
+    });
+}
+
+#[test]
+fn a_restore_without_the_ca_names_the_clients_that_it_locks_out() {
+    let host = secured();
+    let mut agent = host.init();
+    run(&host, "cert alice");
+    let saved = host.output(&["snapshot", "save", "home.db"]);
+    assert!(String::from_utf8([saved.stdout, saved.stderr].concat()).unwrap().contains("pki"));
+    agent.kill();
+    fs::remove_dir_all(host.data_dir()).unwrap();
+
+    let plan = run(&host, "snapshot restore home.db --confirm home --node-name node-a");
+    assert!(plan.contains("will be locked out: alice"), "{plan}");
+    let _agent = host.start("run.log", &["run"]);
+    let is_named = || {
+        let status = String::from_utf8(host.output(&["status"]).stdout).unwrap();
+        status.contains("locked out, because their CA is lost: alice")
+    };
+    until("the status names the client", || is_named().then_some(()));
+
+    run(&host, "cert issue alice --out new");
+    must_write(&host, 0, "new/alice");
+    until("the problem has ended", || (!is_named()).then_some(()));
+}
