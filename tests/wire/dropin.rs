@@ -10,7 +10,7 @@ mod logs;
 mod months;
 mod names;
 mod older;
-mod pods;
+pub(crate) mod pods;
 mod proxies;
 mod refusals;
 mod restored;

@@ -20,6 +20,7 @@
 //! | metrics | `metrics.rs` |
 //! | that a release's data and interface still work | `released/` |
 //! | floods, slow clients, memory limits | `abuse/` |
+//! | a restore or a recovery, in every mode | `disasters.rs` |
 //! | clusters of several members | `cluster/` |
 //! | takeovers from stock etcd, mixed clusters, `kat-agent migrate` | `migration/` |
 //! | `kat-agent init`, `run`, `recover` and other commands | `agent/` |
@@ -43,6 +44,7 @@ mod clients;
 mod cluster;
 mod comparison;
 mod differences;
+mod disasters;
 mod dropin;
 mod du;
 mod embedded;

@@ -5,12 +5,14 @@
 //!
 //! - `data.rs` opens the data directories, the snapshot and the `cluster.kat` of each release.
 //! - `interface.rs` checks that no command, flag, field, code, route or metric is gone.
+//! - `interrupted.rs` continues on a directory that the last release has left in a procedure.
 //! - `log_fields.rs` pins the fields of log entries, which all releases must read alike.
 //!
 //! The rolling upgrade from the program of a release is in `cluster/upgrading.rs`.
 
 mod data;
 mod interface;
+mod interrupted;
 mod log_fields;
 
 use std::path::{Path, PathBuf};

@@ -24,25 +24,25 @@ const MOUNT: &str = "set -e; mount -t tmpfs none /var/run; to=/var/run/secrets/k
 mkdir -p $to/serviceaccount; cd $to/serviceaccount
 cp $OLDPWD/ca.pem ca.crt; echo token >token; echo ns >namespace";
 
-pub(super) struct Pods {
+pub(crate) struct Pods {
     running: [Option<Process>; PODS],
-    pub(super) api: Process,
+    pub(crate) api: Process,
     sandbox: Sandbox,
-    pub(super) folder: Folder,
+    pub(crate) folder: Folder,
     /// Further variables of all pods.
-    pub(super) variables: Vec<(&'static str, String)>,
+    pub(crate) variables: Vec<(&'static str, String)>,
     /// The flags with which etcdctl logs in.
-    pub(super) login: &'static str,
-    pub(super) uid: &'static str,
+    pub(crate) login: &'static str,
+    pub(crate) uid: &'static str,
 }
 
-pub(super) fn peer_url(pod: usize) -> String {
+pub(crate) fn peer_url(pod: usize) -> String {
     format!("http://kat-{pod}.peers:2380")
 }
 
 impl Pods {
     /// Starts the API; `None` if this machine or user cannot have a sandbox.
-    pub(super) fn new() -> Option<Pods> {
+    pub(crate) fn new() -> Option<Pods> {
         let (sandbox, folder) = (Sandbox::new()?, Folder::new());
         Certificates::new(folder.path("")).server(1);
         let command = |program| sandbox.command(program, &folder.path(""));
@@ -59,37 +59,37 @@ impl Pods {
     }
 
     /// Gives the name of one pod the address of another, and all other names their own.
-    pub(super) fn misdirect(&self, name: usize, to: usize) {
+    pub(crate) fn misdirect(&self, name: usize, to: usize) {
         let address = |pod| if pod == name { to + 1 } else { pod + 1 };
         let hosts = (0..PODS).map(|pod| format!("127.0.1.{} kat-{pod}.peers\n", address(pod)));
         self.sandbox.write("hosts", &String::from_iter(hosts));
     }
 
     /// Sets the size, and starts or stops no pod.
-    pub(super) fn declare(&self, size: usize) {
+    pub(crate) fn declare(&self, size: usize) {
         let claims = json!([{ "metadata": { "name": "data" } }]);
         let spec = json!({ "replicas": size, "volumeClaimTemplates": claims });
         self.answer(SET, Some(json!({ "metadata": { "uid": self.uid }, "spec": spec })));
     }
 
     /// Lets the API refuse until the next size is declared.
-    pub(super) fn overload(&self) {
+    pub(crate) fn overload(&self) {
         fs::write(self.folder.path(SET), "HTTP/1.0 429 Busy\r\nContent-Length: 0\r\n\r\n").unwrap();
     }
 
-    pub(super) fn delete_statefulset(&self) {
+    pub(crate) fn delete_statefulset(&self) {
         self.answer(SET, None);
     }
 
     /// Does what `kubectl scale` does, and waits until the pods above the size have ended.
-    pub(super) fn scale(&mut self, size: usize) {
+    pub(crate) fn scale(&mut self, size: usize) {
         self.declare(size);
         self.stop(size..PODS);
         (0..size).for_each(|pod| self.start(pod));
     }
 
     /// Sends SIGTERM to pods at the same time, and waits until they have ended.
-    pub(super) fn stop(&mut self, pods: std::ops::Range<usize>) {
+    pub(crate) fn stop(&mut self, pods: std::ops::Range<usize>) {
         self.running[pods.clone()].iter().flatten().for_each(|pod| pod.signal(Signal::TERM));
         for pod in pods {
             if let Some(mut process) = self.running[pod].take() {
@@ -98,22 +98,22 @@ impl Pods {
         }
     }
 
-    pub(super) fn kill(&mut self, pod: usize) {
+    pub(crate) fn kill(&mut self, pod: usize) {
         self.running[pod] = None;
     }
 
-    pub(super) fn lose_volume(&mut self, pod: usize) {
+    pub(crate) fn lose_volume(&mut self, pod: usize) {
         self.kill(pod);
         fs::remove_dir_all(self.data_dir(pod)).unwrap();
         self.set_claim(pod, false);
     }
 
     /// Starts a pod with kat, unless it runs.
-    pub(super) fn start(&mut self, pod: usize) {
+    pub(crate) fn start(&mut self, pod: usize) {
         self.start_as(pod, Program::Kat, "");
     }
 
-    pub(super) fn start_as(&mut self, pod: usize, program: Program, flags: &str) {
+    pub(crate) fn start_as(&mut self, pod: usize, program: Program, flags: &str) {
         if program == Program::Previous {
             crate::support::disk::prepare_roll_back(&self.data_dir(pod));
         }
@@ -122,21 +122,21 @@ impl Pods {
     }
 
     /// Starts a pod with etcd 3.5 and further flags, as one of three initial members.
-    pub(super) fn start_etcd(&mut self, pod: usize, flags: &str) {
+    pub(crate) fn start_etcd(&mut self, pod: usize, flags: &str) {
         let members = Vec::from_iter((0..3).map(|pod| format!("kat-{pod}={}", peer_url(pod))));
         let flags = format!("--initial-cluster={} {flags}", members.join(","));
         self.start_as(pod, Program::Older("3.5"), &flags);
     }
 
     /// Bootstraps those three, and returns their ids.
-    pub(super) fn start_three_with_etcd(&mut self, flags: &str) -> Vec<String> {
+    pub(crate) fn start_three_with_etcd(&mut self, flags: &str) -> Vec<String> {
         self.declare(3);
         (0..3).for_each(|pod| self.start_etcd(pod, flags));
         self.await_size(3)
     }
 
     /// Starts a pod with the program and the arguments of a command, unless it runs.
-    pub(super) fn run(&mut self, pod: usize, plain: &Command) {
+    pub(crate) fn run(&mut self, pod: usize, plain: &Command) {
         if self.running[pod].is_none() {
             self.set_claim(pod, true);
             let mut command = self.command_in(pod, plain.get_program().into());
@@ -146,32 +146,32 @@ impl Pods {
         }
     }
 
-    pub(super) fn process(&mut self, pod: usize) -> &mut Process {
+    pub(crate) fn process(&mut self, pod: usize) -> &mut Process {
         self.running[pod].as_mut().expect("the pod runs")
     }
 
     /// Returns the log of the last process of a pod, which may have ended.
-    pub(super) fn log(&self, pod: usize) -> String {
+    pub(crate) fn log(&self, pod: usize) -> String {
         fs::read_to_string(self.folder.path(&format!("log-{pod}"))).unwrap_or_default()
     }
 
-    pub(super) fn data_dir(&self, pod: usize) -> PathBuf {
+    pub(crate) fn data_dir(&self, pod: usize) -> PathBuf {
         self.folder.path(&format!("data-{pod}"))
     }
 
     /// Does what `kubectl exec` does with `kat-agent`.
-    pub(super) fn exec(&self, pod: usize, arguments: &str) -> Output {
+    pub(crate) fn exec(&self, pod: usize, arguments: &str) -> Output {
         self.exec_command(pod, arguments).output().unwrap()
     }
 
-    pub(super) fn exec_command(&self, pod: usize, arguments: &str) -> Command {
+    pub(crate) fn exec_command(&self, pod: usize, arguments: &str) -> Command {
         let mut command = self.command_in(pod, env!("CARGO_BIN_EXE_kat-agent").into());
         command.args(arguments.split_whitespace());
         command
     }
 
     /// Writes a value through pod 0, and starts a watcher there that has seen it.
-    pub(super) fn watch(&self, value: &str) -> Process {
+    pub(crate) fn watch(&self, value: &str) -> Process {
         let fields = self.etcdctl(0, &format!("put watched {value} -w fields"));
         let revision = fields.lines().find_map(|it| it.strip_prefix("\"Revision\" : ")).unwrap();
         let mut command = self.sandbox.command("sh", &self.folder.path(""));
@@ -184,7 +184,7 @@ impl Pods {
     }
 
     /// Gives a pod a volume of a size, as `tmpfs` takes it.
-    pub(super) fn mount_volume(&self, pod: usize, size: &str, is_new: bool) {
+    pub(crate) fn mount_volume(&self, pod: usize, size: &str, is_new: bool) {
         fs::create_dir_all(self.data_dir(pod)).unwrap();
         let options = format!("{}size={size}", if is_new { "" } else { "remount," });
         let mut command = self.sandbox.command("mount", &self.folder.path(""));
@@ -193,7 +193,7 @@ impl Pods {
     }
 
     /// Sends a request to the JSON gateway of a pod.
-    pub(super) fn post(&self, pod: usize, path: &str, body: &Value) {
+    pub(crate) fn post(&self, pod: usize, path: &str, body: &Value) {
         let mut command = self.sandbox.command("curl", &self.folder.path(""));
         command.args(["--fail", "--data", &body.to_string()]);
         let output = command.arg(format!("kat-{pod}.peers:2379/v3/{path}")).output().unwrap();
@@ -201,20 +201,20 @@ impl Pods {
     }
 
     /// Returns the response to the readiness probe of a pod.
-    pub(super) fn readiness(&self, pod: usize) -> String {
+    pub(crate) fn readiness(&self, pod: usize) -> String {
         self.curl(&[&format!("127.0.1.{}:2379/readyz", pod + 1)])
     }
 
     /// Runs curl on the pods' network, and returns what it prints. It gives up after some time,
     /// because a stream does not end, and the readiness probe waits for a raft leader.
-    pub(super) fn curl(&self, arguments: &[&str]) -> String {
+    pub(crate) fn curl(&self, arguments: &[&str]) -> String {
         let mut command = self.sandbox.command("curl", &self.folder.path(""));
         command.args(["--max-time", "5"]);
         String::from_utf8(command.args(arguments).output().unwrap().stdout).unwrap()
     }
 
     /// Runs etcdctl against a pod.
-    pub(super) fn try_etcdctl(&self, pod: usize, arguments: &str) -> Result<String, String> {
+    pub(crate) fn try_etcdctl(&self, pod: usize, arguments: &str) -> Result<String, String> {
         let mut command = self.sandbox.command(peer("etcdctl"), &self.folder.path(""));
         command.arg(format!("--endpoints=kat-{pod}.peers:2379"));
         let output = command.args(format!("{} {arguments}", self.login).split_whitespace());
@@ -224,12 +224,12 @@ impl Pods {
     }
 
     /// Repeats that until it succeeds.
-    pub(super) fn etcdctl(&self, pod: usize, arguments: &str) -> String {
+    pub(crate) fn etcdctl(&self, pod: usize, arguments: &str) -> String {
         until(arguments, || self.try_etcdctl(pod, arguments).ok())
     }
 
     /// Returns the ids of the voters, in the order of their pods; `None` if there is a learner.
-    pub(super) fn voters(&self, pod: usize) -> Option<Vec<String>> {
+    pub(crate) fn voters(&self, pod: usize) -> Option<Vec<String>> {
         let list = self.try_etcdctl(pod, "member list").ok()?;
         let mut rows: Vec<Vec<_>> = list.lines().map(|line| line.split(", ").collect()).collect();
         rows.sort_by_key(|row| row[3]);
@@ -237,12 +237,12 @@ impl Pods {
     }
 
     /// Waits until so many pods serve and are the only members, and returns their ids.
-    pub(super) fn await_size(&mut self, size: usize) -> Vec<String> {
+    pub(crate) fn await_size(&mut self, size: usize) -> Vec<String> {
         (0..size).for_each(|pod| drop(self.process(pod).wait_for(READY)));
         until("the members follow the size", || self.voters(0).filter(|ids| ids.len() == size))
     }
 
-    pub(super) fn command_in(&self, pod: usize, program: PathBuf) -> Command {
+    pub(crate) fn command_in(&self, pod: usize, program: PathBuf) -> Command {
         let (mut command, ip) = (self.sandbox.command(program, &self.folder.path("")), pod + 1);
         command.envs([
             ("KAT_STATEFULSET", "kat".to_owned()),
@@ -260,7 +260,7 @@ impl Pods {
         command
     }
 
-    pub(super) fn set_claim(&self, pod: usize, is_bound: bool) {
+    pub(crate) fn set_claim(&self, pod: usize, is_bound: bool) {
         let claim = is_bound.then(|| json!({ "status": { "phase": "Bound" } }));
         self.answer(&format!("{CLAIMS}/data-kat-{pod}"), claim);
     }
