@@ -88,7 +88,8 @@ impl DiskShortage {
         // The raft log and temporary files make the measure vary a little.
         let taken = if taken < reserve / 4 { 0 } else { taken };
         if taken > 0 && free() < target && target <= free().saturating_add(taken) {
-            let missing = (reserve + base_max).saturating_sub(free());
+            // With less than they have taken, the archive's growth would soon pause it again.
+            let missing = (reserve + base_max).saturating_sub(free()).max(taken);
             return self.leave_to_others(archive, reserve, missing, free());
         }
         if free() < target {
@@ -135,9 +136,7 @@ impl DiskShortage {
         // The archive may use half of the reserve for a base that will replace the older objects.
         let may_borrow = is_writing_base || missing(base) == 0;
         archive.reserve.store(if may_borrow { floor } else { reserve }, Ordering::Relaxed);
-        // Beside other programs' files the archive may delete nothing, so it asks for more.
-        let asked =
-            if taken > 0 { target.saturating_sub(free()) } else { 0 }.max(missing(base_max));
+        let asked = missing(base_max).max(taken);
         self.lack = (!may_borrow).then(|| space_needed_error(reserve, asked));
         self.has_room_for_base = reserve > 0 && !is_writing_base && may_borrow;
         match &self.lack {

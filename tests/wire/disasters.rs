@@ -72,17 +72,17 @@ macro_rules! in_every_mode {
             use super::{Hosts, Mode};
 
             #[test]
-            fn nodes() {
+            fn holds_for_a_cluster_of_nodes() {
                 super::$case(&mut Hosts::bootstrap(Mode::Node, $size));
             }
 
             #[test]
-            fn drop_in() {
+            fn holds_for_drop_in_members() {
                 super::$case(&mut Hosts::bootstrap(Mode::DropIn, $size));
             }
 
             #[test]
-            fn embedded() {
+            fn holds_for_embedded_members() {
                 super::$case(&mut Hosts::bootstrap(Mode::Embedded, $size));
             }
             $(
