@@ -1,4 +1,4 @@
-//! [`RecoveryAdvice`]: the decision whether a recovery from a stopped member is safe.
+//! `RecoveryAdvice`: the decision whether a recovery from a stopped member is safe.
 //!
 //! A running member reports its log position, even without a quorum. A stopped member cannot, so
 //! the operator runs the same command on its machine.

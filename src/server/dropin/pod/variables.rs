@@ -32,7 +32,7 @@ pub(super) enum RestoreSource {
     Archive(RestoreTarget, String),
     /// The path of a snapshot file, or of a directory of snapshots, on a volume of the pod.
     File(PathBuf),
-    /// A snapshot that `kat-agent snapshot restore` uploads to [`UPLOADED_SNAPSHOT_FILE`].
+    /// A snapshot that `kat-agent snapshot restore` uploads to [`DataFile::Upload`].
     Upload,
 }
 

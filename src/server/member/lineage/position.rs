@@ -26,7 +26,7 @@ use kat_wire::api::Transport;
 use kat_wire::transport::OPEN_TO_REVOKED;
 
 /// The peer port route of the question. The caller appends its cluster ID, then `?` and its member
-/// ID. A member that keeps serving beside the responder's cluster also appends [`RIVAL_PARAMETER`].
+/// ID. A member that keeps serving beside the responder's cluster also appends `RIVAL_PARAMETER`.
 pub const POSITION_ROUTE: &str = OPEN_TO_REVOKED;
 pub(super) const RIVAL_PARAMETER: &str = "&rival";
 
