@@ -23,9 +23,18 @@ pub(crate) fn server_command() -> Result<Command> {
 
 /// Moves this thread to the clients' core.
 pub(crate) fn pin_client_thread() -> Result<()> {
+    pin_thread(&first_and_last()?.1)
+}
+
+/// Moves this thread to the servers' core.
+pub(crate) fn pin_server_thread() -> Result<()> {
+    pin_thread(&first_and_last()?.0)
+}
+
+fn pin_thread(core: &str) -> Result<()> {
     let thread = fs::read_link("/proc/thread-self")?;
     let mut taskset = Command::new("taskset");
-    taskset.args(["--pid", "--cpu-list", &first_and_last()?.1]);
+    taskset.args(["--pid", "--cpu-list", core]);
     let status =
         taskset.arg(thread.file_name().context("no thread id")?).stdout(Stdio::null()).status();
     ensure!(status.context("taskset is needed")?.success(), "taskset failed");

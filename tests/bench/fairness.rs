@@ -92,7 +92,7 @@ fn put(key: String, value_bytes: usize) -> pb::PutRequest {
 
 fn small_puts(bench: &Bench, group: &mut Group) -> Result<Sample> {
     let request = |number| put(format!("greedy/{}", number % KEYS), 256).encode_to_vec();
-    let shape = light::Shape { connections: CONNECTIONS, calls: 4096 / CONNECTIONS };
+    let shape = light::Shape { connections: CONNECTIONS, calls: 4096 / CONNECTIONS, tls: None };
     beside(bench, group, &|endpoints, span| {
         let load = light::run_shaped(endpoints, PUT, &request, span, shape)?;
         Ok(Greedy { per_second: load.per_second, failed: 0 })

@@ -1,17 +1,20 @@
 //! A client that costs far less than the server: it sends prepared HTTP/2 frames, and counts the
 //! responses without decoding them.
 //!
-//! It speaks only what these loads need: unary calls with small responses, on a plain connection.
+//! It speaks only what these loads need: unary calls with small responses, and watches whose events
+//! are only counted.
 
 use std::collections::{BTreeSet, VecDeque};
-use std::io::{ErrorKind, Read as _, Write as _};
+use std::io::{ErrorKind, Read, Write};
 use std::net::TcpStream;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
+use rustls::ClientConfig;
 
-use crate::cores;
 use crate::load::Load;
+use crate::{cores, tls};
 
 const PATIENCE: Duration = Duration::from_secs(30);
 
@@ -31,6 +34,9 @@ const FRAME_BYTES_MAX: usize = 16_384;
 /// The window with which a connection begins.
 const WINDOW_BYTES: usize = 65_535;
 
+/// The setting INITIAL_WINDOW_SIZE with its highest value, so that a watch needs no further window.
+const LARGEST_STREAM_WINDOW: [u8; 6] = [0, 4, 0x7f, 0xff, 0xff, 0xff];
+
 /// The headers of every call after the first: POST, http, and the four of the dynamic table.
 const INDEXED_HEADERS: [u8; 6] = [0x83, 0x86, 0xc1, 0xc0, 0xbf, 0xbe];
 
@@ -39,9 +45,10 @@ pub(crate) type Request<'a> = &'a (dyn Fn(usize) -> Vec<u8> + Sync);
 
 /// The connections of a load, and the calls that each keeps in flight.
 #[derive(Clone, Copy)]
-pub(crate) struct Shape {
+pub(crate) struct Shape<'a> {
     pub(crate) connections: usize,
     pub(crate) calls: usize,
+    pub(crate) tls: Option<&'a Arc<ClientConfig>>,
 }
 
 /// Calls a method for a while, from the clients' core. Connections go to the endpoints in turn.
@@ -51,7 +58,7 @@ pub(crate) fn run(
     request: Request<'_>,
     span: Duration,
 ) -> Result<Load> {
-    run_shaped(endpoints, path, request, span, Shape { connections: 16, calls: 16 })
+    run_shaped(endpoints, path, request, span, Shape { connections: 16, calls: 16, tls: None })
 }
 
 /// Does the same as [`run`] with other numbers of connections and calls.
@@ -60,7 +67,7 @@ pub(crate) fn run_shaped(
     path: &str,
     request: Request<'_>,
     span: Duration,
-    Shape { connections, calls }: Shape,
+    Shape { connections, calls, tls }: Shape<'_>,
 ) -> Result<Load> {
     let begin = Instant::now();
     let calls = std::thread::scope(|scope| {
@@ -68,7 +75,7 @@ pub(crate) fn run_shaped(
             scope.spawn(move || {
                 cores::pin_client_thread()?;
                 let request = |count| request(count * connections + number);
-                Connection::open(endpoint, path)?.call_until(&request, calls, begin + span)
+                Connection::open(endpoint, path, tls)?.call_until(&request, calls, begin + span)
             })
         };
         let endpoints = endpoints.iter().map(String::as_str).cycle();
@@ -86,8 +93,37 @@ pub(crate) fn run_shaped(
     })
 }
 
+/// A watch whose events are counted in bytes.
+pub(crate) struct Watch(Connection);
+
+impl Watch {
+    /// Sends an encoded `WatchRequest`, and waits for its response.
+    pub(crate) fn create(endpoint: &str, request: &[u8], tls: &Arc<ClientConfig>) -> Result<Watch> {
+        let mut connection = Connection::open(endpoint, "/etcdserverpb.Watch/Watch", Some(tls))?;
+        connection.send_request(request, 0)?;
+        while connection.response_bytes == 0 {
+            connection.exchange()?;
+        }
+        Ok(Watch(connection))
+    }
+
+    /// Reads events until one has the value `mark`, and returns the number of their bytes.
+    pub(crate) fn read_until(mut self, mark: &'static [u8]) -> Result<usize> {
+        cores::pin_client_thread()?;
+        self.0.awaited = Some(mark);
+        while self.0.awaited.is_some() {
+            self.0.exchange()?;
+        }
+        Ok(self.0.response_bytes)
+    }
+}
+
+trait Stream: Read + Write + Send {}
+
+impl<S: Read + Write + Send> Stream for S {}
+
 struct Connection {
-    stream: TcpStream,
+    stream: Box<dyn Stream>,
     /// The headers of the next call.
     headers: Vec<u8>,
     next_id: u32,
@@ -97,13 +133,24 @@ struct Connection {
     /// Calls whose response has a message. An error has only headers.
     answered: BTreeSet<u32>,
     ended: usize,
+    /// A buffer for received bytes. Its first `unparsed` bytes are the beginning of a frame.
+    received: Vec<u8>,
+    unparsed: usize,
+    response_bytes: usize,
+    /// Bytes with which a DATA frame will end; `None` once one has.
+    awaited: Option<&'static [u8]>,
 }
 
 impl Connection {
-    fn open(endpoint: &str, path: &str) -> Result<Connection> {
+    fn open(endpoint: &str, path: &str, tls: Option<&Arc<ClientConfig>>) -> Result<Connection> {
         let stream = TcpStream::connect(endpoint)?;
         stream.set_nodelay(true)?;
         stream.set_read_timeout(Some(PATIENCE))?;
+        let stream: Box<dyn Stream> = match tls {
+            Some(config) => Box::new(tls::wrap(config, stream)?),
+            None => Box::new(stream),
+        };
+
         let mut headers = vec![0x83, 0x86];
         let fields = [
             (":path", path),
@@ -118,11 +165,21 @@ impl Connection {
                 headers.extend(text.bytes());
             }
         }
-        let unsent = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec();
-        let (answered, window) = (BTreeSet::new(), WINDOW_BYTES);
-        let mut connection =
-            Connection { stream, headers, next_id: 1, window, unsent, answered, ended: 0 };
-        connection.frame((SETTINGS, 0), 0, &[]);
+
+        let mut connection = Connection {
+            stream,
+            headers,
+            next_id: 1,
+            window: WINDOW_BYTES,
+            unsent: b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec(),
+            answered: BTreeSet::new(),
+            ended: 0,
+            received: vec![0; 256 << 10],
+            unparsed: 0,
+            response_bytes: 0,
+            awaited: None,
+        };
+        connection.frame((SETTINGS, 0), 0, &[&LARGEST_STREAM_WINDOW]);
         connection.frame((WINDOW_UPDATE, 0), 0, &[&0x7fff_0000_u32.to_be_bytes()]);
         Ok(connection)
     }
@@ -143,7 +200,6 @@ impl Connection {
         end: Instant,
     ) -> Result<usize> {
         let (mut made, mut waiting) = (0, VecDeque::new());
-        let (mut received, mut length) = (vec![0; 256 << 10], 0);
         loop {
             let is_over = Instant::now() >= end;
             while !is_over && made < self.ended + calls {
@@ -154,29 +210,42 @@ impl Connection {
                 return Ok(made);
             }
             while waiting.front().is_some_and(|message| message.len() + 5 <= self.window) {
-                self.call(&waiting.pop_front().unwrap_or_default())?;
+                self.send_request(&waiting.pop_front().unwrap_or_default(), END_STREAM)?;
             }
-            self.stream.write_all(&self.unsent)?;
-            self.unsent.clear();
-            let more = match self.stream.read(&mut received[length..]) {
-                // The kernel does not restart a read with a timeout after a signal or a pause.
-                Err(error) if error.kind() == ErrorKind::Interrupted => continue,
-                more => more?,
-            };
-            ensure!(more > 0, "the server closed the connection");
-            let taken = self.take_frames(&received[..length + more])?;
-            received.copy_within(taken..length + more, 0);
-            length = length + more - taken;
+            self.exchange()?;
         }
     }
 
-    fn call(&mut self, message: &[u8]) -> Result<()> {
+    /// Sends the queued frames, and handles those that one read returns.
+    fn exchange(&mut self) -> Result<()> {
+        self.stream.write_all(&self.unsent)?;
+        self.stream.flush()?;
+        self.unsent.clear();
+
+        let more = match self.stream.read(&mut self.received[self.unparsed..]) {
+            // The kernel does not restart a read with a timeout after a signal or a pause.
+            Err(error) if error.kind() == ErrorKind::Interrupted => return Ok(()),
+            more => more?,
+        };
+        ensure!(more > 0, "the server closed the connection");
+
+        let mut received = std::mem::take(&mut self.received);
+        let length = self.unparsed + more;
+        let taken = self.take_frames(&received[..length])?;
+        received.copy_within(taken..length, 0);
+        self.unparsed = length - taken;
+        self.received = received;
+        Ok(())
+    }
+
+    /// Queues a call with one message. `last_flags` are those of its last frame.
+    fn send_request(&mut self, message: &[u8], last_flags: u8) -> Result<()> {
         let headers = std::mem::replace(&mut self.headers, INDEXED_HEADERS.to_vec());
         let length = u32::try_from(message.len())?.to_be_bytes();
         self.frame((HEADERS, END_HEADERS), self.next_id, &[&headers]);
         let (first, rest) = message.split_at(message.len().min(FRAME_BYTES_MAX - 5));
         let mut parts = rest.chunks(FRAME_BYTES_MAX);
-        let flags = |parts_left| if parts_left == 0 { END_STREAM } else { 0 };
+        let flags = |parts_left| if parts_left == 0 { last_flags } else { 0 };
         self.frame((DATA, flags(parts.len())), self.next_id, &[&[0], &length, first]);
         while let Some(part) = parts.next() {
             self.frame((DATA, flags(parts.len())), self.next_id, &[part]);
@@ -195,7 +264,11 @@ impl Connection {
             let Some((payload, after)) = after.split_at_checked(length) else { break };
             let id = u32::from_be_bytes(id);
             match kind {
-                DATA => drop(self.answered.insert(id)),
+                DATA => {
+                    self.answered.insert(id);
+                    self.response_bytes += length;
+                    self.awaited.take_if(|mark| payload.ends_with(mark));
+                }
                 HEADERS if flags & END_STREAM != 0 => {
                     ensure!(self.answered.remove(&id), "a call failed: {}", payload.escape_ascii());
                     self.ended += 1;

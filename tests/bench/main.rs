@@ -16,8 +16,8 @@
 //!   again;
 //! - `--only SIDE`: kat, etcd or floor; may be given again;
 //! - `--report docs`: writes the results into `docs/performance.md`, with a chart. The
-//!   workloads, volumes, pods, reads, a large store, growth, fairness, the archive and the
-//!   migration have their own tables; one without a measured row stays as it is.
+//!   workloads, writes, volumes, pods, reads, a large store, growth, fairness, the archive and
+//!   the migration have their own tables; one without a measured row stays as it is.
 //!
 //! `KAT_AGENT` names another `kat-agent` to measure. `KAT_PREVIOUS` names an earlier release, which
 //! then takes a turn in each row that compares kat with a new cluster of etcd.
@@ -57,6 +57,8 @@ mod tls;
 mod top;
 mod volumes;
 mod workloads;
+mod write_limit;
+mod writes;
 
 use std::collections::BTreeMap;
 use std::io::{Seek, SeekFrom, Write};

@@ -25,9 +25,10 @@ const PEER_BYTES: Metric = Metric::Labelled("bytes between members, each");
 const LOG_BYTES: Metric = Metric::Labelled("bytes of a log, each");
 const BUSIEST: Metric = Metric::Labelled("leader: busiest other, µs");
 const SENT: Metric = Metric::Labelled("sent to it, MB");
+pub(crate) const API_THREADS: Metric = Metric::Labelled("leader: API threads, µs");
 /// The leader's threads, by the beginning of their names. Only the first kind exists several times.
 const THREADS: [(&str, Metric); 4] = [
-    ("kat-api", Metric::Labelled("leader: API threads, µs")),
+    ("kat-api", API_THREADS),
     ("kat-peers", Metric::Labelled("leader: peers, µs")),
     ("kat-applier", Metric::Labelled("leader: applier, µs")),
     ("kat-writer", Metric::Labelled("leader: writer, µs")),
@@ -38,9 +39,9 @@ const PEER_BYTES_METRIC: &str = "etcd_network_peer_sent_bytes_total";
 const LOG_BYTES_METRIC: &str = "etcd_disk_wal_write_bytes_total";
 /// The number of different values, and of the keys that updates go to.
 pub(crate) const WORKLOADS: usize = 2000;
-const SHAPE: Shape = Shape { connections: 8, calls: 64 };
+const SHAPE: Shape<'_> = Shape { connections: 8, calls: 64, tls: None };
 /// A new cluster gets the newest storage format in this time.
-const FORMAT_DELAY: Duration = Duration::from_secs(6);
+pub(crate) const FORMAT_DELAY: Duration = Duration::from_secs(6);
 /// The pause in which the members finish their flushes.
 const SETTLE: Duration = Duration::from_secs(1);
 
@@ -121,7 +122,7 @@ pub(crate) fn pod(workload: usize) -> Result<Bytes> {
 }
 
 /// Returns a txn as Kubernetes sends it: a compare of the key's revision, and a put.
-fn conditional_put(key: String, value: Bytes) -> Vec<u8> {
+pub(crate) fn conditional_put(key: String, value: Bytes) -> Vec<u8> {
     let compare = vec![pb::Compare {
         result: CompareResult::Greater.into(),
         target: CompareTarget::Mod.into(),

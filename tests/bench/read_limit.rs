@@ -124,7 +124,8 @@ fn send(file: &File, stored: &[StoredValue], mut socket: TcpStream, work: Work) 
     Ok(socket.write_all(&batch[..filled])?)
 }
 
-fn thread_cpu_nanos() -> Result<f64> {
+/// Returns the CPU time that this thread has used.
+pub(crate) fn thread_cpu_nanos() -> Result<f64> {
     let figures = fs::read_to_string("/proc/thread-self/schedstat")?;
     Ok(figures.split(' ').next().context("the kernel reports no CPU time")?.parse()?)
 }

@@ -9,7 +9,7 @@ use anyhow::{Context, Result};
 use crate::rows::{Metric, Row};
 use crate::servers::Side;
 use crate::table::{Outcome, middle, short, spread};
-use crate::{archive, fairness, growth, large, pods, reads, volumes, workloads};
+use crate::{archive, fairness, growth, large, pods, reads, volumes, workloads, writes};
 
 const END: &str = "<!-- end -->";
 
@@ -34,6 +34,10 @@ const SHOWN: &[(&str, &[Metric])] = &[
     ("migration: rolling swap", &[Metric::Silence]),
 ];
 
+/// The beginnings of the titles of the rows whose figures are all shown.
+const SHOWN_WHOLE: [&str; 6] =
+    [writes::TITLE, volumes::TITLE, pods::TITLE, reads::TITLE, large::TITLE, growth::TITLE];
+
 /// The layout of the chart, in pixels.
 const LABEL_WIDTH: f64 = 500.0;
 const BARS_WIDTH: f64 = 360.0;
@@ -53,6 +57,7 @@ pub(crate) fn write(directory: &Path, machine: &str, results: Vec<Measured<'_>>)
         results.into_iter().partition(|(row, _)| row.starts_as_etcd);
     for (name, title) in [
         ("workloads", workloads::TITLE),
+        ("writes", writes::TITLE),
         ("volumes", volumes::TITLE),
         ("pods", pods::TITLE),
         ("reads", reads::TITLE),
@@ -105,9 +110,7 @@ fn table(results: &[Measured<'_>]) -> Result<String> {
     writeln!(text, "|---|---|--:|--:|--:|{rule}")?;
     for (row, outcome) in results {
         let shown = SHOWN.iter().filter(|(title, _)| row.title.starts_with(title));
-        let shows_all = [volumes::TITLE, pods::TITLE, reads::TITLE, large::TITLE, growth::TITLE]
-            .iter()
-            .any(|it| row.title.starts_with(it));
+        let shows_all = SHOWN_WHOLE.iter().any(|it| row.title.starts_with(it));
         let own = row.lines.iter().filter(|_| shows_all);
         let metrics = shown.flat_map(|(_, metrics)| *metrics).chain(own.map(|(metric, _)| metric));
         for (at, metric) in metrics.enumerate() {

@@ -7,8 +7,10 @@ use std::sync::Arc;
 use anyhow::Result;
 use hyper_util::rt::TokioIo;
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
+use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
+use rustls::{CipherSuite, ClientConfig, ClientConnection, ServerConfig, StreamOwned};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tonic::transport::Channel;
@@ -38,13 +40,32 @@ pub(crate) fn create(directory: &Path) -> Result<Vec<String>> {
     Ok(flags)
 }
 
-/// Connects to a member with the files of a directory.
-pub(crate) async fn connect(directory: &Path, address: &str) -> Result<Channel> {
+fn provider() -> Arc<CryptoProvider> {
+    #[allow(deprecated, reason = "kat uses ring too")]
+    Arc::new(rustls::crypto::ring::default_provider())
+}
+
+/// Returns the settings of a server with the files of a directory. It asks for no certificate,
+/// which only changes the cost of the handshake.
+pub(crate) fn server_config(directory: &Path) -> Result<Arc<ServerConfig>> {
+    let config = ServerConfig::builder_with_provider(provider())
+        .with_safe_default_protocol_versions()?
+        .with_no_client_auth()
+        .with_single_cert(
+            vec![CertificateDer::from_pem_file(directory.join("cert"))?],
+            PrivateKeyDer::from_pem_file(directory.join("key"))?,
+        )?;
+    Ok(Arc::new(config))
+}
+
+/// Returns the settings of a client with the files of a directory. Like Go's clients, it prefers
+/// AES with 128 bits.
+pub(crate) fn client_config(directory: &Path) -> Result<Arc<ClientConfig>> {
     let mut roots = rustls::RootCertStore::empty();
     roots.add(CertificateDer::from_pem_file(directory.join("trusted-ca"))?)?;
-    #[allow(deprecated, reason = "kat uses ring too")]
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let mut config = rustls::ClientConfig::builder_with_provider(provider)
+    let mut provider = Arc::unwrap_or_clone(provider());
+    provider.cipher_suites.sort_by_key(|it| it.suite() != CipherSuite::TLS13_AES_128_GCM_SHA256);
+    let mut config = ClientConfig::builder_with_provider(Arc::new(provider))
         .with_safe_default_protocol_versions()?
         .with_root_certificates(roots)
         .with_client_auth_cert(
@@ -52,7 +73,22 @@ pub(crate) async fn connect(directory: &Path, address: &str) -> Result<Channel> 
             PrivateKeyDer::from_pem_file(directory.join("key"))?,
         )?;
     config.alpn_protocols = vec![b"h2".to_vec()];
-    let (connector, socket) = (TlsConnector::from(Arc::new(config)), address.parse()?);
+    Ok(Arc::new(config))
+}
+
+/// Opens a blocking connection to a server on this machine.
+pub(crate) fn wrap(
+    config: &Arc<ClientConfig>,
+    socket: std::net::TcpStream,
+) -> Result<StreamOwned<ClientConnection, std::net::TcpStream>> {
+    let name = ServerName::from(socket.peer_addr()?.ip());
+    Ok(StreamOwned::new(ClientConnection::new(Arc::clone(config), name)?, socket))
+}
+
+/// Connects to a member with the files of a directory.
+pub(crate) async fn connect(directory: &Path, address: &str) -> Result<Channel> {
+    let connector = TlsConnector::from(client_config(directory)?);
+    let socket = address.parse()?;
     let dial = tower::service_fn(move |_| {
         let (connector, socket): (_, std::net::SocketAddr) = (connector.clone(), socket);
         async move {

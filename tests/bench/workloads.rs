@@ -94,7 +94,7 @@ fn many_keys(bench: &Bench) -> usize {
 }
 
 /// Spreads consecutive numbers over a range whose size has no prime factors but 2 and 5.
-fn scatter(number: usize, range: usize) -> usize {
+pub(crate) fn scatter(number: usize, range: usize) -> usize {
     number * 2_654_435_761 % range
 }
 
