@@ -7,7 +7,7 @@
 //! | gRPC clients, in memory too | [`channel`], [`monitored_channel`] |
 //! | the gRPC proxy's connection to a member | [`proxy_client`] |
 //!
-//! hyper has no settings for the reset streams that h2 queues or remembers. The listeners limit
+//! h2 has no settings for the reset streams that h2 queues or remembers. The listeners limit
 //! those themselves (`wire/api/listen/resets.rs`).
 
 use std::time::Duration;
@@ -35,6 +35,12 @@ const REQUEST_HEADERS_BYTES_MAX: u32 = 64 << 10;
 
 /// The server's flow-control window per connection: the unread request bytes of all its streams.
 const SERVER_WINDOW_BYTES: u32 = 4 << 20;
+
+/// The largest frame that a server accepts. It is HTTP/2's default, which etcd states too.
+const FRAME_BYTES_MAX: u32 = 16 << 10;
+
+/// The bytes of a response that h2 buffers for one stream, as by hyper's default.
+pub const SEND_BUFFER_BYTES: usize = 400 << 10;
 
 /// The client's flow-control window per connection. It is HTTP/2's maximum, so that an unread
 /// stream cannot block other streams. The per-stream windows limit the memory.
@@ -75,9 +81,8 @@ pub struct Server {
     pub streams_max: u32,
     /// The flow-control window per stream: the request bytes that may be unread.
     pub stream_window_bytes: u32,
-    /// The send buffer size per HTTP/2 stream. `None` keeps hyper's default of 400 KiB; a smaller
-    /// size is set if that default would exceed the member's memory limit.
-    pub send_buffer_bytes: Option<usize>,
+    /// The send buffer size per HTTP/2 stream: [`SEND_BUFFER_BYTES`], or less under a memory limit.
+    pub send_buffer_bytes: usize,
     /// The idle time after which the server pings, to detect dead clients; zero disables pings.
     pub ping_every: Duration,
     /// How long the server waits for a ping's acknowledgement before it closes the connection.
@@ -85,26 +90,41 @@ pub struct Server {
 }
 
 impl Server {
-    /// Applies the HTTP/2 settings to a connection builder.
+    /// Returns h2's builder with these settings, for a server that sends its own pings.
+    pub fn h2_builder(&self) -> h2::server::Builder {
+        let mut builder = h2::server::Builder::new();
+        builder
+            .initial_window_size(self.stream_window_bytes)
+            .initial_connection_window_size(SERVER_WINDOW_BYTES)
+            .max_frame_size(FRAME_BYTES_MAX)
+            .max_concurrent_streams(self.streams_max)
+            .max_header_list_size(REQUEST_HEADERS_BYTES_MAX)
+            .max_pending_accept_reset_streams(CANCELLED_STREAMS_MAX)
+            .max_local_error_reset_streams(self.stream_errors_max())
+            .max_send_buffer_size(self.send_buffer_bytes);
+        builder
+    }
+
+    /// Applies the same settings to a connection builder of hyper.
     pub fn configure<E>(&self, builder: &mut auto::Builder<E>) {
-        let errors_max =
-            if self.role == Role::Calls { GRPC_STREAM_ERRORS_MAX } else { HTTP_STREAM_ERRORS_MAX };
-        let mut http2 = builder.http2();
-        http2
+        builder
+            .http2()
             .timer(TokioTimer::new())
             .initial_stream_window_size(self.stream_window_bytes)
             .initial_connection_window_size(SERVER_WINDOW_BYTES)
             .max_concurrent_streams(self.streams_max)
             .max_header_list_size(REQUEST_HEADERS_BYTES_MAX)
             .max_pending_accept_reset_streams(CANCELLED_STREAMS_MAX)
-            .max_local_error_reset_streams(errors_max)
+            .max_local_error_reset_streams(self.stream_errors_max())
+            .max_send_buf_size(self.send_buffer_bytes)
             .keep_alive_interval(Some(self.ping_every).filter(|every| !every.is_zero()))
             .keep_alive_timeout(self.ping_timeout)
             // etcd's gRPC responses have no date.
             .auto_date_header(false);
-        if let Some(bytes) = self.send_buffer_bytes {
-            http2.max_send_buf_size(bytes);
-        }
+    }
+
+    fn stream_errors_max(&self) -> Option<usize> {
+        if self.role == Role::Calls { GRPC_STREAM_ERRORS_MAX } else { HTTP_STREAM_ERRORS_MAX }
     }
 }
 

@@ -155,7 +155,7 @@ static TOKEN_HEADERS: [HeaderName; 2] = [HeaderName::from_static("token"), AUTHO
 
 /// The header that marks a gRPC call as coming from a JSON gateway. The TLS certificate of such a
 /// call belongs to the gateway, so it does not identify the user.
-const GATEWAY_MARKER_HEADER: &str = "grpcgateway-accept";
+static GATEWAY_MARKER_HEADER: HeaderName = HeaderName::from_static("grpcgateway-accept");
 
 impl From<ClientKind> for ClientInfo {
     fn from(source: ClientKind) -> ClientInfo {
@@ -181,13 +181,29 @@ impl ClientInfo {
     /// request's extensions.
     pub(crate) fn add_to_extensions(&self, call: &mut Extensions) {
         self.access.add_to_extensions(call);
-        if self.source == ClientKind::Client
-            && let Some(name) = &self.common_name
-        {
-            call.insert(CommonName(Arc::clone(name)));
+        if let Some(name) = self.certified_name() {
+            call.insert(name);
         }
         if self.source == ClientKind::Agent {
             call.insert(AgentCallMarker);
+        }
+    }
+
+    /// Returns the credentials of a call on this connection, as [`Credentials::from_headers`] reads
+    /// them after [`ClientInfo::add_to_extensions`].
+    pub(crate) fn credentials(&self, headers: &HeaderMap) -> Credentials {
+        if self.source == ClientKind::Agent {
+            return Credentials::Agent;
+        }
+        Credentials::of_client(headers, self.certified_name(), self.access, None)
+    }
+
+    /// Returns the user that the certificate names. It gives no permissions through the gateway.
+    fn certified_name(&self) -> Option<CommonName> {
+        if self.source == ClientKind::Client {
+            self.common_name.clone().map(CommonName)
+        } else {
+            None
         }
     }
 }
@@ -211,24 +227,27 @@ impl Credentials {
             return Credentials::Agent;
         }
 
+        let access = extensions.get().copied().unwrap_or_default();
+        Credentials::of_client(headers, extensions.get().cloned(), access, extensions.get())
+    }
+
+    /// Returns the credentials of an ordinary client. `user` is the slot that a service fills once
+    /// it has verified the token.
+    fn of_client(
+        headers: &HeaderMap,
+        common_name: Option<CommonName>,
+        access: ClientAccess,
+        user: Option<&VerifiedUser>,
+    ) -> Credentials {
         let value = TOKEN_HEADERS.iter().find_map(|name| headers.get(name));
         let token = value.map(|value| {
             let token = String::from_utf8_lossy(value.as_bytes());
             token.strip_prefix("Bearer ").unwrap_or(&token).to_owned()
         });
-        // `user` is a slot that a service fills once it has verified the token.
-        let user = if token.is_some() {
-            Some(extensions.get::<VerifiedUser>().cloned().unwrap_or_default())
-        } else {
-            None
-        };
+        let user = if token.is_some() { Some(user.cloned().unwrap_or_default()) } else { None };
 
         // The certificate of a gateway does not identify the user of its calls.
-        let common_name = match extensions.get::<CommonName>() {
-            Some(name) if !headers.contains_key(GATEWAY_MARKER_HEADER) => Some(name.clone()),
-            _ => None,
-        };
-        let access = extensions.get().copied().unwrap_or_default();
+        let common_name = common_name.filter(|_| !headers.contains_key(&GATEWAY_MARKER_HEADER));
         Credentials::Client { token, common_name, user, access }
     }
 

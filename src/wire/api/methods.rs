@@ -13,10 +13,14 @@ use kat_proto::DESCRIPTORS;
 
 /// All gRPC methods, in the order of their definitions in `proto/`.
 pub(crate) static METHODS: LazyLock<Vec<Method>> = LazyLock::new(|| {
-    let pool = DescriptorPool::decode(DESCRIPTORS).expect("the build wrote the descriptors");
+    let pool = decode_descriptors();
     let methods = |service: prost_reflect::ServiceDescriptor| service.methods().collect::<Vec<_>>();
     pool.services().flat_map(methods).map(|method| Method::new(&method)).collect()
 });
+
+/// The descriptor of a message, which is looked up at its first use. Only the JSON gateway needs
+/// descriptors, so other members do not keep their memory.
+type LazyDescriptor = LazyLock<MessageDescriptor, Box<dyn FnOnce() -> MessageDescriptor + Send>>;
 
 /// A gRPC method.
 #[derive(Debug)]
@@ -27,10 +31,12 @@ pub(crate) struct Method {
     pub(crate) kind: StreamingKind,
     /// Set if the method is served without tonic.
     pub(crate) direct: Option<DirectMethod>,
+    /// The name of the method's request message, without its package.
+    pub(crate) input_name: String,
     /// The descriptor of the method's request message.
-    pub(crate) input: MessageDescriptor,
+    pub(crate) input: LazyDescriptor,
     /// The descriptor of the method's response message.
-    pub(crate) output: MessageDescriptor,
+    pub(crate) output: LazyDescriptor,
 }
 
 /// The streaming kind of a gRPC method: unary, server streaming or bidirectional.
@@ -70,8 +76,9 @@ impl Method {
             },
             direct: DirectMethod::from_path(&path),
             path: path.parse().expect("the names of methods are valid in paths"),
-            input: method.input(),
-            output: method.output(),
+            input_name: method.input().name().to_owned(),
+            input: lazy_descriptor(&method.input()),
+            output: lazy_descriptor(&method.output()),
         }
     }
 
@@ -79,6 +86,16 @@ impl Method {
     pub(crate) fn service_and_method_names(&self) -> (&str, &str) {
         split_method_path(self.path.path()).expect("the path has both names")
     }
+}
+
+fn decode_descriptors() -> DescriptorPool {
+    DescriptorPool::decode(DESCRIPTORS).expect("the build wrote the descriptors")
+}
+
+fn lazy_descriptor(message: &MessageDescriptor) -> LazyDescriptor {
+    static POOL: LazyLock<DescriptorPool> = LazyLock::new(decode_descriptors);
+    let name = message.full_name().to_owned();
+    LazyLock::new(Box::new(move || POOL.get_message_by_name(&name).expect("the pools are equal")))
 }
 
 /// Returns the gRPC method with this path, if there is one.
@@ -102,7 +119,8 @@ impl DirectMethod {
         }
     }
 
-    fn from_path(path: &str) -> Option<DirectMethod> {
+    /// Returns the method with this path, if it is one of these.
+    pub(crate) fn from_path(path: &str) -> Option<DirectMethod> {
         let all =
             [DirectMethod::Put, DirectMethod::Range, DirectMethod::Txn, DirectMethod::DeleteRange];
         all.into_iter().find(|direct| direct.path() == path)

@@ -18,11 +18,12 @@ use crate::api::client::ClientKind;
 use crate::api::grpc::services::Services;
 use crate::api::http::router;
 use crate::api::listen::clients::ClientConnectionLimit;
-use crate::api::listen::connection::{self, ServerState};
 use crate::api::listen::handshake;
 use crate::api::listen::http_server::serve_pages;
+use crate::api::listen::in_memory::{in_memory_channel, in_memory_channel_via};
 use crate::api::listen::listener::Listener;
 use crate::api::listen::peer_server::serve_peers;
+use crate::api::listen::requests::ServerState;
 use crate::api::listen::workers::Workers;
 use crate::api::load::window::Load;
 use crate::api::methods::DirectMethod;
@@ -30,7 +31,7 @@ use crate::api::metrics::registry::Gauge;
 use crate::api::options::Options;
 use crate::api::services::root;
 use crate::transport::Transport;
-use kat_core::replica::{Replica, WatchedPart};
+use kat_core::replica::Replica;
 
 /// The API of one member; cheap to clone.
 #[derive(Clone)]
@@ -67,14 +68,7 @@ impl Api {
         *widest = listener.audience().max(*widest);
 
         Box::pin(async move {
-            let workers = match Workers::start() {
-                Ok(workers) => workers,
-                Err(error) => panic!("cannot start the threads of the API: {error}"),
-            };
-            // The pulses prove to the watchdog that each API thread is running.
-            workers
-                .spawn_on_each(|| self.shared.services.member.replica.pulse(WatchedPart::Clients));
-
+            let workers = Workers::new(self.shared.services.member.replica.clone());
             let shared = &self.shared;
             let config = listener.config.clone();
             let spawn = |connections: &TaskTracker, accepted, slot, stop| {
@@ -200,7 +194,7 @@ impl Api {
     pub fn agent_channel(&self) -> Channel {
         // The token is never cancelled: the connection ends when the agent drops the
         // channel.
-        connection::in_memory_channel(
+        in_memory_channel(
             Arc::clone(&self.shared),
             ClientKind::Agent.into(),
             CancellationToken::new(),
@@ -228,7 +222,7 @@ impl HostLink {
             let (shared, stop) = &*link.0.lock();
             Some((shared.upgrade()?, stop.clone()))
         };
-        connection::in_memory_channel_via(find, ClientKind::Agent.into())
+        in_memory_channel_via(find, ClientKind::Agent.into())
     }
 
     /// Routes the channel's new connections to `api`.

@@ -211,7 +211,7 @@ mod tests {
 
     #[tokio::test]
     async fn messages_end_with_the_body_or_an_invalid_object() {
-        let kind = &super::super::routes::find_grpc_method("/v3/lease/keepalive").unwrap().input;
+        let kind = &*super::super::routes::find_grpc_method("/v3/lease/keepalive").unwrap().input;
         for (body, wanted) in [
             (r#"{"ID":"5"}{"ID":6}"#, 2),
             (r#"{"ID":"5"}{"ID":"x"}{"ID":7}"#, 1),

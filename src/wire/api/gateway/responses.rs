@@ -89,7 +89,7 @@ impl JsonResponses {
         *request.uri_mut() = method.path.clone().into();
         *request.headers_mut() = headers;
 
-        let (parts, body) = dispatcher.respond(request).await.into_parts();
+        let (parts, body) = dispatcher.respond(request).await.into_response().into_parts();
         // A call that fails before its first message has its status in the headers.
         check_grpc_status(&parts.headers)?;
 
@@ -113,7 +113,7 @@ impl JsonResponses {
     /// Returns the JSON response of a unary call, or the next part of a long response.
     pub(super) async fn next_unary_part(&mut self) -> Result<Bytes, Status> {
         let mut json = Vec::new();
-        let kind = &self.method.output;
+        let kind = &*self.method.output;
         if !self.has_unfinished_message() {
             let len = self.read_message_length().await?.ok_or_else(truncated_response)?;
             if len <= CONVERSION_STEP_BYTES {
@@ -134,7 +134,7 @@ impl JsonResponses {
         let mut json = Vec::new();
         // The reservation for the whole line, which is held until the line is dropped.
         let mut memory = None;
-        let kind = &self.method.output;
+        let kind = &*self.method.output;
         if !self.has_unfinished_message() {
             let Some(len) = self.read_message_length().await? else { return Ok(None) };
             if len <= CONVERSION_STEP_BYTES {

@@ -79,9 +79,17 @@ impl CountedBody {
 }
 
 /// A chunk of a response, which counts as unsent until it is written to the socket.
+#[derive(Default)]
 pub(crate) struct UnsentChunk {
     bytes: Bytes,
-    _claim: UnsentBytesGuard,
+    _claim: Option<UnsentBytesGuard>,
+}
+
+impl UnsentChunk {
+    /// Returns the only chunk of a response, which also counts the response's overhead.
+    pub(crate) fn of_whole_response(unsent: &Arc<UnsentBytes>, bytes: Bytes) -> UnsentChunk {
+        UnsentChunk { _claim: Some(unsent.claim(RESPONSE_OVERHEAD_BYTES + bytes.len())), bytes }
+    }
 }
 
 impl HttpBody for CountedBody {
@@ -112,7 +120,7 @@ impl HttpBody for CountedBody {
                 }
                 // The chunk takes its bytes over from the body's guard, and counts any that the
                 // guard lacks.
-                UnsentChunk { _claim: this.made.split_off(bytes.len()), bytes }
+                UnsentChunk { _claim: Some(this.made.split_off(bytes.len())), bytes }
             })
         })
     }

@@ -7,15 +7,15 @@ use bytes::Bytes;
 use prost::Message as _;
 use tonic::Status;
 
-use crate::api::client::Credentials;
-use crate::api::grpc::dispatch::GrpcResponse;
+use crate::api::client::{ClientInfo, Credentials};
 use crate::api::grpc::inbound::InboundBody;
 use crate::api::grpc::request;
 use crate::api::grpc::request_log::{CallStart, RequestLog};
-use crate::api::grpc::response;
+use crate::api::grpc::response::{self, Answer, Body};
 use crate::api::grpc::services::Services;
 use crate::api::load::tally::{CallTally, ConnectionAccount};
 use crate::api::memory::budget::{BudgetShare, ResponseBudget, ResponseEncoding};
+use crate::api::memory::intake::RequestMemory;
 use crate::api::memory::unsent::{self, UnsentBytes};
 use crate::api::methods::DirectMethod;
 use crate::api::services::kv_call::{KvCall, ResponseMemory};
@@ -23,27 +23,28 @@ use crate::api::services::listing::RowStream;
 use crate::api::services::txn_size;
 use kat_core::store::RangeRows;
 use kat_core::tasks::boxed;
+use kat_proto::etcdserverpb::RangeResponse;
 use kat_proto::etcdserverpb::response_op::Response as Reply;
 
 /// The memory, in bytes, that the decoded operations of a txn may use without a reservation.
 const UNRESERVED_TXN_BYTES_MAX: usize = 4 << 10;
 
 /// The state of one Put, Range, Txn or DeleteRange call that is served without tonic.
-struct DirectCall<'a> {
+///
+/// Thousands of calls wait at once, and each byte of their futures costs time in cache misses. So
+/// the state is here and not in arguments, of which a future has two copies.
+pub(super) struct DirectCall<'a> {
     services: &'a Services,
-    caller: &'a Credentials,
+    caller: Credentials,
     /// The memory budget for large responses; `None` for the agent's calls if there is no memory
     /// limit.
     budget: Option<&'a ResponseBudget>,
-    /// The connection's counter of unsent bytes, and its load account.
-    unsent: &'a Arc<UnsentBytes>,
-    account: &'a Arc<ConnectionAccount>,
-    start: CallStart,
+    connection: ConnectionCounters<'a>,
+    pub(super) start: CallStart,
+    /// The body of the request, until its message is read.
+    body: Option<InboundBody>,
     message: Bytes,
     tally: CallTally<&'a ConnectionAccount>,
-    /// The memory reserved for the response.
-    share: Option<BudgetShare>,
-    held: Option<ResponseMemory>,
 }
 
 /// The counters of the connection on which a call has arrived.
@@ -52,158 +53,158 @@ pub(crate) struct ConnectionCounters<'a> {
     pub(crate) account: &'a Arc<ConnectionAccount>,
 }
 
-/// Decodes the request of a call, and passes it to the function of its method.
+/// The memory that is reserved for a response, which must outlive its encoding.
+struct ResponseReservation {
+    share: Option<BudgetShare>,
+    held: Option<ResponseMemory>,
+}
+
+/// Decodes the request of a call, and passes it to the function of its method. Yields the response
+/// and its [`ResponseReservation`].
 macro_rules! serve {
     ($this:ident, $method:ident, $encoding:ident) => {{
-        let request = request::decode($this.message.clone())?;
         let mut describe = |subject| $this.tally.subject = subject;
-        let mut call = KvCall::new($this.caller, ResponseEncoding::$encoding);
-        call.unsent = Some(&**$this.unsent);
+        let mut call = KvCall::new(&$this.caller, ResponseEncoding::$encoding);
+        call.unsent = Some(&**$this.connection.unsent);
         call.has_budget = $this.budget.is_some();
         call.describe = Some(&mut describe);
 
+        let request = request::decode($this.message.clone())?;
         let response = $this.services.keys.$method(&mut call, request).await?;
-
-        // The reservations must outlive `call`: the response is not encoded yet.
-        $this.share = call.share;
-        $this.held = call.held;
-        response
+        (response, ResponseReservation { share: call.share, held: call.held })
     }};
 }
 
-impl Services {
-    /// Serves a KV call without tonic. With `has_budget`, a large response reserves its memory from
-    /// the response budget.
-    pub(crate) async fn serve_without_tonic(
-        &self,
-        method: DirectMethod,
+impl<'a> DirectCall<'a> {
+    /// Begins a call. With a `budget`, a large response reserves its memory there.
+    pub(super) fn new(
+        services: &'a Services,
+        client: &ClientInfo,
+        connection: ConnectionCounters<'a>,
+        budget: Option<&'a ResponseBudget>,
         request: Box<http::Request<InboundBody>>,
-        start: CallStart,
-        has_budget: bool,
-        connection: ConnectionCounters<'_>,
-    ) -> GrpcResponse {
-        let ConnectionCounters { unsent, account } = connection;
-        let member = &*self.member;
-
+    ) -> DirectCall<'a> {
         // Read the credentials even while authentication is off: this member may lag, and learn
         // before its read that authentication is on.
-        let caller = Credentials::from_headers(request.headers(), request.extensions());
+        let caller = client.credentials(request.headers());
+        let start = CallStart::now(client.remote);
 
         // The tally exists before the message is read, so that a malformed or cancelled call counts
         // too. The service replaces the label `invalid` once the request is decoded.
-        let mut call = DirectCall {
-            services: self,
-            caller: &caller,
-            budget: has_budget.then_some(&member.budget),
-            unsent,
-            account,
-            share: None,
-            held: None,
-            start,
-            message: Bytes::new(),
-            tally: CallTally::new(
-                account,
-                caller.verified_user_slot().cloned(),
-                "invalid",
-                start.began,
-            ),
-        };
+        let user = caller.verified_user_slot().cloned();
+        let tally = CallTally::new(&**connection.account, user, "invalid", start.began);
 
-        let outcome = async {
-            let body = request.into_body();
-            let bytes_max = member.message_bytes_max();
-            // The gateway has reserved the memory of its request.
-            let is_from_gateway = matches!(body, InboundBody::Gateway(_));
-            let intake = if is_from_gateway { None } else { unsent.intake.as_ref() };
-            // `_held` keeps the request's memory reserved while the call runs.
-            let (message, _held) = request::read_first_message(body, bytes_max, intake).await?;
+        let body = Some(request.into_body());
+        let message = Bytes::new();
+        DirectCall { services, caller, budget, connection, start, body, message, tally }
+    }
 
-            member.metrics.received_bytes.inc_by(message.len() as u64);
-            call.tally.bytes_in = message.len();
-            call.message = message;
-
-            match method {
-                DirectMethod::Put => call.put().await,
-                DirectMethod::Range => call.range().await,
-                // Boxed, because these two futures are larger, and would enlarge every call's
-                // future.
-                DirectMethod::Txn => boxed(call.txn()).await,
-                DirectMethod::DeleteRange => boxed(call.delete_range()).await,
-            }
-        }
-        .await;
-
+    /// Reads the request of the call, and answers it.
+    pub(super) async fn serve(&mut self, method: DirectMethod) -> Answer {
         // A successful call has recorded and logged itself, with the size of its response.
-        outcome.unwrap_or_else(|status| {
-            let took = call.tally.record_completion(0);
+        self.try_serve(method).await.unwrap_or_else(|status| {
+            let member = &self.services.member;
+            let took = self.tally.record_completion(0);
             if took > member.options.slow_after {
-                start.log_if_slow(member, method.path(), took, || call.tally.slow_call_labels());
+                self.start
+                    .log_if_slow(member, method.path(), took, || self.tally.slow_call_labels());
             }
-            status.into_http()
+            status.into()
         })
     }
-}
 
-impl DirectCall<'_> {
-    async fn put(&mut self) -> Result<GrpcResponse, Status> {
-        let response = serve!(self, put, Whole);
+    async fn try_serve(&mut self, method: DirectMethod) -> Result<Answer, Status> {
+        // `_held` keeps the request's memory reserved while the call runs.
+        let _held = self.read_message().await?;
+
+        match method {
+            DirectMethod::Put => self.put().await,
+            DirectMethod::Range => self.range().await,
+            // Boxed, because these two futures are larger, and would enlarge every call's future.
+            DirectMethod::Txn => boxed(self.txn()).await,
+            DirectMethod::DeleteRange => boxed(self.delete_range()).await,
+        }
+    }
+
+    /// Reads the message of the request, and returns the reservation of its memory.
+    async fn read_message(&mut self) -> Result<Option<RequestMemory>, Status> {
+        let member = &self.services.member;
+        let body = self.body.take().expect("a call is served once");
+
+        // The gateway has reserved the memory of its request.
+        let is_from_gateway = matches!(body, InboundBody::Gateway(_));
+        let intake = if is_from_gateway { None } else { self.connection.unsent.intake.as_ref() };
+        let (message, held) =
+            request::read_first_message(body, member.message_bytes_max(), intake).await?;
+
+        member.metrics.received_bytes.inc_by(message.len() as u64);
+        self.tally.bytes_in = message.len();
+        self.message = message;
+        Ok(held)
+    }
+
+    async fn put(&mut self) -> Result<Answer, Status> {
+        let (response, memory) = serve!(self, put, Whole);
         self.record_load(response.encoded_len()).log_put(&response);
-        Ok(self.encode_response(response, Reply::ResponsePut).await)
+        self.encode_write_response(response, Reply::ResponsePut, memory).await
     }
 
     /// Serves a Range call, and streams the keys of a long list from the store.
-    async fn range(&mut self) -> Result<GrpcResponse, Status> {
-        let (response, rows) = serve!(self, range, Pieces);
+    async fn range(&mut self) -> Result<Answer, Status> {
+        let ((response, rows), memory) = serve!(self, range, Pieces);
+        if let Some(rows) = rows {
+            return Ok(self.stream_range(&response, *rows, memory.held).into());
+        }
 
-        let Some(rows) = rows else {
-            self.record_load(response.encoded_len()).log_range_response(&response);
-            let kind = Reply::ResponseRange;
-            // The response takes over the memory that the service has reserved for it.
-            let share = self.share.take();
-            return Ok(response::respond_chunked(response, kind, self.budget, share).await);
-        };
+        self.record_load(response.encoded_len()).log_range_response(&response);
+        response::answer(response, Reply::ResponseRange, self.budget, memory.share).await
+    }
 
-        // The response has no keys yet: they are read from the store while the client receives
-        // them.
+    /// Returns a response whose keys are read from the store while the client receives them.
+    /// `frame` is the response without its keys.
+    fn stream_range(
+        &mut self,
+        frame: &RangeResponse,
+        rows: RangeRows,
+        held: Option<ResponseMemory>,
+    ) -> http::Response<Body> {
         let bytes = rows.bytes();
         let longest = rows.longest();
-        self.record_load(response.encoded_len() + bytes).log_streamed_range(&response, &rows);
+        self.record_load(frame.encoded_len() + bytes).log_streamed_range(frame, &rows);
 
         let member = Arc::clone(&self.services.member);
-        let unsent = Some(Arc::clone(self.unsent));
-        let listing =
-            RowStream { rows: *rows, read: RangeRows::read, bytes, longest, member, unsent };
+        let unsent = Some(Arc::clone(self.connection.unsent));
+        let listing = RowStream { rows, read: RangeRows::read, bytes, longest, member, unsent };
 
-        let tally = self.tally.for_streamed_rest(Arc::clone(self.account));
-        let held = self.held.take();
-        Ok(response::stream_range_response(&response, listing, move || {
+        let tally = self.tally.for_streamed_rest(Arc::clone(self.connection.account));
+        response::stream_range_response(frame, listing, move || {
             // Hold the memory of the response's chunks until the last chunk is sent.
             let _held = &held;
             // The bytes were counted above, so this adds only the CPU time used since then.
             tally.count_sent_bytes(0);
-        }))
+        })
     }
 
-    async fn txn(&mut self) -> Result<GrpcResponse, Status> {
+    async fn txn(&mut self) -> Result<Answer, Status> {
         // The operations are counted first, because decoding multiplies their size.
         let ops_max = self.services.member.options.txn_ops_max;
         let decoded_bytes = txn_size::check_encoded_txn(&self.message, ops_max)?;
-        let _held = match &self.unsent.intake {
+        let _held = match &self.connection.unsent.intake {
             Some(intake) if decoded_bytes > UNRESERVED_TXN_BYTES_MAX => {
                 Some(intake.reserve_or_refuse(decoded_bytes)?)
             }
             _ => None,
         };
 
-        let response = serve!(self, txn, Pieces);
+        let (response, memory) = serve!(self, txn, Pieces);
         self.record_load(response.encoded_len()).log_txn(&response);
-        Ok(self.encode_response(response, Reply::ResponseTxn).await)
+        self.encode_write_response(response, Reply::ResponseTxn, memory).await
     }
 
-    async fn delete_range(&mut self) -> Result<GrpcResponse, Status> {
-        let response = serve!(self, delete_range, Pieces);
+    async fn delete_range(&mut self) -> Result<Answer, Status> {
+        let (response, memory) = serve!(self, delete_range, Pieces);
         self.record_load(response.encoded_len()).log_delete_range(&response);
-        Ok(self.encode_response(response, Reply::ResponseDeleteRange).await)
+        self.encode_write_response(response, Reply::ResponseDeleteRange, memory).await
     }
 
     /// Records the call, with a response of `bytes` bytes, in the load statistics. Returns the
@@ -214,13 +215,15 @@ impl DirectCall<'_> {
         RequestLog { member: &services.member, start: *start, took, message, tally }
     }
 
-    /// Encodes a response once the client has read enough of the earlier ones.
-    async fn encode_response<M: prost::Message>(
+    /// Encodes a response once the client has read enough of the earlier ones. A read has waited
+    /// for that before it ran.
+    async fn encode_write_response<M: prost::Message>(
         &mut self,
         response: M,
         kind: fn(M) -> Reply,
-    ) -> GrpcResponse {
-        unsent::await_capacity_unless_reserved(Some(self.unsent), &self.share).await;
-        response::respond_chunked(response, kind, self.budget, self.share.take()).await
+        memory: ResponseReservation,
+    ) -> Result<Answer, Status> {
+        unsent::await_capacity_unless_reserved(Some(self.connection.unsent), &memory.share).await;
+        response::answer(response, kind, self.budget, memory.share).await
     }
 }

@@ -4,6 +4,7 @@
 //! it at the client's deadline. Put, Range, Txn and DeleteRange are served without tonic
 //! (`direct.rs`), all other methods by tonic.
 
+use std::pin::{Pin, pin};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
@@ -14,17 +15,16 @@ use tonic::{Code, Status};
 
 use crate::api::blocking::run_blocking;
 use crate::api::client::{
-    ClientAccess, ClientInfo, ClientKind, ConnectionNumber, Credentials, PlaintextCallMarker,
-    VerifiedUser,
+    ClientAccess, ClientInfo, ClientKind, ConnectionNumber, PlaintextCallMarker, VerifiedUser,
 };
 use crate::api::grpc::byte_counter::ByteCounter;
-use crate::api::grpc::direct::ConnectionCounters;
+use crate::api::grpc::direct::{ConnectionCounters, DirectCall};
 use crate::api::grpc::inbound::InboundBody;
 use crate::api::grpc::limited;
 use crate::api::grpc::metadata::{self, Metadata};
 use crate::api::grpc::request::RequestBody;
 use crate::api::grpc::request_log::CallStart;
-use crate::api::grpc::response::{self, Body};
+use crate::api::grpc::response::{self, Answer, Body};
 use crate::api::grpc::services::Services;
 use crate::api::grpc::stream::{
     CallMetricsGuard, STREAM_OVERHEAD_BYTES, StreamBody, await_stream_termination,
@@ -84,16 +84,38 @@ impl Dispatcher {
     }
 
     /// Checks a gRPC call's headers, counts the call in the metrics, and passes it to its service.
-    pub(crate) async fn respond(
-        &self,
-        mut request: Box<http::Request<InboundBody>>,
-    ) -> GrpcResponse {
-        // The services find the user of a certificate, and the agent's marker, in the extensions.
-        self.client.add_to_extensions(request.extensions_mut());
+    pub(crate) async fn respond(&self, request: Box<http::Request<InboundBody>>) -> Answer {
+        let (open, options) = match self.open_call(&request) {
+            Ok(opened) => opened,
+            Err(refusal) => return refusal,
+        };
 
+        // The other steps are boxed, so that a direct call does not carry their state.
+        if self.client.access != ClientAccess::Unlimited
+            && let Err(status) = boxed(self.check_limited_call(&request)).await
+        {
+            open.end_with_code(status.code());
+            return status.into();
+        }
+        let Some(method) = options.direct else {
+            return boxed(self.serve_with_tonic(open, request, options)).await;
+        };
+
+        let connection = ConnectionCounters { unsent: &self.unsent, account: &self.account };
+        let budget = self.uses_response_budget().then_some(&self.services.member.budget);
+        let mut call = DirectCall::new(&self.services, &self.client, connection, budget, request);
+        let began = call.start.began;
+        self.run_unary_call(open, pin!(call.serve(method)), began, options.timeout).await
+    }
+
+    /// Finds the method of a call, begins to count the call, and checks its headers.
+    fn open_call(
+        &self,
+        request: &http::Request<InboundBody>,
+    ) -> Result<(CallMetricsGuard, CallOptions), Answer> {
         let headers = Metadata::from_headers(request.headers());
         if let Some(refused) = headers.refusal_response(&self.services.member.options.web.access) {
-            return refused;
+            return Err(refused.into());
         }
 
         // The metrics are per method, so the refusals up to here are not counted.
@@ -101,8 +123,8 @@ impl Dispatcher {
         let call = match self.services.member.metrics.calls.find(path) {
             MethodLookup::Call(call) => Arc::clone(call),
             // The service exists, but lacks the method. The flag selects the error's text.
-            MethodLookup::Service => return status::unknown_method(path, true).into_http(),
-            MethodLookup::Nothing => return status::unknown_method(path, false).into_http(),
+            MethodLookup::Service => return Err(status::unknown_method(path, true).into()),
+            MethodLookup::Nothing => return Err(status::unknown_method(path, false).into()),
         };
 
         // From here on, `open` counts the end of the call, even if the client cancels it.
@@ -116,47 +138,46 @@ impl Dispatcher {
         let is_served = self.check_allowed_on_learner(path);
         let is_valid = is_served.and_then(|()| self.check_headers(&headers, &open));
         if let Err(refusal) = is_valid {
-            return open.end_with_error(refusal);
+            return Err(open.end_with_error(refusal).into());
         }
 
-        let call_options =
-            CallOptions { timeout: headers.timeout, wants_leader: headers.wants_leader };
-        if self.client.access != ClientAccess::Unlimited {
-            let credentials = Credentials::from_headers(request.headers(), request.extensions());
-            let checked = limited::check_method(&self.services.member, path, credentials);
-            if let Err(status) = boxed(checked).await {
-                open.end_with_code(status.code());
-                return status.into_http();
-            }
-        }
-
-        if method.kind == StreamingKind::Unary {
-            let start = CallStart::now(self.client.remote);
-
+        let options = CallOptions {
+            timeout: headers.timeout,
+            wants_leader: headers.wants_leader,
             // Only tonic decompresses messages.
-            let direct = if headers.is_compressed { None } else { method.direct };
-            let Some(direct) = direct else {
-                let work = self.serve_unary_with_tonic(open, *request, start, call_options);
-                return boxed(work).await;
-            };
+            direct: if headers.is_compressed { None } else { method.direct },
+        };
+        Ok((open, options))
+    }
 
-            let has_budget = self.uses_response_budget();
-            let connection = ConnectionCounters { unsent: &self.unsent, account: &self.account };
-            // In a box of its own: otherwise each call copies kilobytes several times.
-            let work = boxed(
-                self.services.serve_without_tonic(direct, request, start, has_budget, connection),
-            );
-            return self.run_unary_call(open, work, start, call_options.timeout).await;
+    /// Refuses a call that the limit of its connection excludes.
+    fn check_limited_call(
+        &self,
+        request: &http::Request<InboundBody>,
+    ) -> impl Future<Output = Result<(), Status>> + use<'_> {
+        let credentials = self.client.credentials(request.headers());
+        let path = request.uri().path().to_owned();
+        async move { limited::check_method(&self.services.member, &path, credentials).await }
+    }
+
+    /// Serves a call of any kind with tonic.
+    async fn serve_with_tonic(
+        &self,
+        open: CallMetricsGuard,
+        mut request: Box<http::Request<InboundBody>>,
+        options: CallOptions,
+    ) -> Answer {
+        // The services find the user of a certificate, and the agent's marker, in the extensions.
+        self.client.add_to_extensions(request.extensions_mut());
+
+        let method = open.call.method;
+        if method.kind == StreamingKind::Unary {
+            return boxed(self.serve_unary_with_tonic(open, *request, options)).await;
         }
 
         let tally = self.attach_load_tally(&mut request, method, Instant::now());
-        let stream = boxed(self.serve_stream(
-            open,
-            self.prepare_tonic_request(*request, method.kind),
-            call_options,
-            tally,
-        ));
-        stream.await
+        let request = self.prepare_tonic_request(*request, method.kind);
+        boxed(self.serve_stream(open, request, options, tally)).await.into()
     }
 
     /// Serves a unary call with tonic.
@@ -164,9 +185,9 @@ impl Dispatcher {
         &self,
         open: CallMetricsGuard,
         mut request: http::Request<InboundBody>,
-        start: CallStart,
-        call_options: CallOptions,
-    ) -> GrpcResponse {
+        options: CallOptions,
+    ) -> Answer {
+        let start = CallStart::now(self.client.remote);
         let member = &self.services.member;
         let method = open.call.method;
         let tally = self.attach_load_tally(&mut request, method, start.began);
@@ -180,9 +201,9 @@ impl Dispatcher {
         let _held = Arc::clone(&request.body().held);
         let work = async {
             let response = self.services.call_tonic_handler(method, request).await;
-            self.services.collect_unary_response(response, &self.unsent, &tally).await
+            self.services.collect_unary_response(response, &self.unsent, &tally).await.into()
         };
-        let response = self.run_unary_call(open, work, start, call_options.timeout).await;
+        let response = self.run_unary_call(open, pin!(work), start.began, options.timeout).await;
 
         // A successful call is already recorded, with the size of its response.
         tally.with_locked(|tally| {
@@ -284,25 +305,31 @@ impl Dispatcher {
     async fn run_unary_call(
         &self,
         open: CallMetricsGuard,
-        work: impl Future<Output = GrpcResponse>,
-        start: CallStart,
+        work: Pin<&mut impl Future<Output = Answer>>,
+        began: Instant,
         timeout: Option<Duration>,
-    ) -> GrpcResponse {
-        let response = match timeout {
+    ) -> Answer {
+        let answer = match timeout {
             None => work.await,
             Some(timeout) => match tokio::time::timeout(timeout, work).await {
-                Ok(response) => response,
-                Err(_elapsed) => return open.end_with_error(status::DEADLINE_EXCEEDED),
+                Ok(answer) => answer,
+                Err(_elapsed) => return open.end_with_error(status::DEADLINE_EXCEEDED).into(),
             },
         };
 
         // The metrics count the code that the client gets, so the status is translated first.
-        let (response, code) = self.normalize_status(response, StreamingKind::Unary);
+        let (answer, code) = match answer {
+            Answer::Message(_) => (answer, Code::Ok),
+            Answer::Other(mut response) => {
+                let code = self.normalize_status(&mut response, StreamingKind::Unary);
+                (Answer::Other(response), code)
+            }
+        };
         if open.call.measures_latency() {
-            open.call.observe_latency(start.began.elapsed(), code);
+            open.call.observe_latency(began.elapsed(), code);
         }
         open.end_with_code(code);
-        response
+        answer
     }
 
     /// Starts a streaming call, and returns a response whose body also ends at the deadline or when
@@ -331,7 +358,7 @@ impl Dispatcher {
 
         let deadline = call_options.timeout.and_then(|timeout| Instant::now().checked_add(timeout));
         let call = self.services.call_tonic_handler(open.call.method, request);
-        let response = match deadline {
+        let mut response = match deadline {
             None => call.await,
             // The client may also be slow to send its request.
             Some(deadline) => match tokio::time::timeout_at(deadline.into(), call).await {
@@ -342,7 +369,7 @@ impl Dispatcher {
 
         // A status in the headers means that the call has ended without a stream.
         if response.headers().contains_key(&GRPC_STATUS_HEADER) {
-            let (response, code) = self.normalize_status(response, open.call.method.kind);
+            let code = self.normalize_status(&mut response, open.call.method.kind);
             open.end_with_code(code);
             return response;
         }
@@ -369,36 +396,31 @@ impl Dispatcher {
         })
     }
 
-    /// Returns a non-streaming response with its gRPC status code. Errors of tonic's decoder get
+    /// Returns the gRPC status code of a response that is no stream. Errors of tonic's decoder get
     /// the code and text that etcd sends, which clients compare.
-    fn normalize_status(
-        &self,
-        response: GrpcResponse,
-        kind: StreamingKind,
-    ) -> (GrpcResponse, Code) {
-        if matches!(response.body(), Body::Message(_)) {
-            return (response, Code::Ok);
-        }
-        if !response.headers().contains_key(&GRPC_STATUS_HEADER) {
-            return (response, Code::Ok);
-        }
-        let Some(status) = Status::from_header_map(response.headers()) else {
-            return (response, Code::Ok);
-        };
+    fn normalize_status(&self, response: &mut GrpcResponse, kind: StreamingKind) -> Code {
+        let Some(status) = Status::from_header_map(response.headers()) else { return Code::Ok };
 
         let text = status.message().to_owned();
         let bytes_max = self.services.member.message_bytes_max();
         let status = status::translate_decoder_error(status, kind, bytes_max);
         let code = status.code();
         // The response is rebuilt only if the translation has changed the text.
-        if status.message() == text { (response, code) } else { (status.into_http(), code) }
+        if status.message() != text {
+            *response = status.into_http();
+        }
+        code
     }
 }
 
-/// The timeout and the `hasleader` flag from a call's headers.
+/// The choices that a call's headers make.
+#[derive(Clone, Copy)]
 struct CallOptions {
     timeout: Option<Duration>,
+    /// Whether the header `hasleader` is set.
     wants_leader: bool,
+    /// The method, if the call is served without tonic.
+    direct: Option<DirectMethod>,
 }
 
 impl Services {
@@ -472,7 +494,6 @@ impl Services {
         };
 
         let share = self.member.budget.reserve_unless_held(share, message.len()).await;
-        let response = http::Response::from_parts(parts, Body::Message(message));
-        response::attach_budget_share(response, share)
+        http::Response::from_parts(parts, response::message_body(message, share))
     }
 }

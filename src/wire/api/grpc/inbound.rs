@@ -17,7 +17,8 @@ use axum::BoxError;
 use bytes::Bytes;
 use futures::channel::mpsc;
 use futures::{FutureExt as _, StreamExt as _};
-use hyper::body::{Body, Frame, SizeHint};
+use h2::RecvStream;
+use hyper::body::{Body, Frame, Incoming, SizeHint};
 use tokio_util::task::AbortOnDropHandle;
 use tonic::Status;
 
@@ -34,8 +35,9 @@ const FORWARDED_CHUNK_BYTES_MAX: usize = 2 << 10;
 
 /// The body of a request.
 pub(crate) enum InboundBody {
-    /// A body that the call reads directly from the connection.
-    Direct(LingeringBody),
+    /// A body that the call reads directly from its HTTP/2 stream.
+    Direct(LingeringBody<StreamData>),
+    Http1(Incoming),
     /// A body that the JSON gateway produces from JSON.
     Gateway(axum::body::Body),
     /// A body that a task reads ahead, to count its unread bytes.
@@ -46,7 +48,45 @@ pub(crate) enum InboundBody {
     },
 }
 
+/// The DATA frames of an HTTP/2 stream. Trailers of a request have no meaning, and are dropped.
+pub(crate) struct StreamData {
+    stream: RecvStream,
+    /// The unread bytes of the request's `content-length`, to which h2 holds the client.
+    left: Option<u64>,
+}
+
+impl Body for StreamData {
+    type Data = Bytes;
+    type Error = h2::Error;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, h2::Error>>> {
+        let Some(data) = ready!(self.stream.poll_data(cx)?) else { return Poll::Ready(None) };
+        // The client may send as much again. An error means that the stream has ended.
+        self.stream.flow_control().release_capacity(data.len()).ok();
+        self.left = self.left.map(|left| left.saturating_sub(data.len() as u64));
+        Poll::Ready(Some(Ok(Frame::data(data))))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.stream.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.left.map_or_else(SizeHint::default, SizeHint::with_exact)
+    }
+}
+
 impl InboundBody {
+    /// Wraps the body of an HTTP/2 request.
+    pub(crate) fn of_stream(request: http::Request<RecvStream>) -> http::Request<InboundBody> {
+        let length = request.headers().get(http::header::CONTENT_LENGTH);
+        let left = length.and_then(|length| length.to_str().ok()?.parse().ok());
+        request.map(|stream| InboundBody::Direct(LingeringBody::new(StreamData { stream, left })))
+    }
+
     /// Starts a task that reads the body ahead of the call, and counts the buffered bytes in the
     /// connection's memory limiter, `intake`.
     pub(crate) fn with_read_ahead(self, intake: &Arc<RequestLimiter>) -> InboundBody {
@@ -70,7 +110,7 @@ impl InboundBody {
 
 /// Forwards a body to `tx` in chunks, until the body or the call ends.
 async fn read_ahead(
-    mut body: LingeringBody,
+    mut body: LingeringBody<StreamData>,
     mut tx: mpsc::Sender<Bytes>,
     intake: Arc<RequestLimiter>,
 ) -> Result<(), BoxError> {
@@ -140,6 +180,7 @@ impl Body for InboundBody {
     ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
         let (chunks, task) = match self.get_mut() {
             InboundBody::Direct(body) => return Pin::new(body).poll_frame(cx).map_err(Into::into),
+            InboundBody::Http1(body) => return Pin::new(body).poll_frame(cx).map_err(Into::into),
             InboundBody::Gateway(body) => return Pin::new(body).poll_frame(cx).map_err(Into::into),
             InboundBody::Ahead { chunks, task } => (chunks, task),
         };
@@ -158,6 +199,7 @@ impl Body for InboundBody {
     fn is_end_stream(&self) -> bool {
         match self {
             InboundBody::Direct(body) => body.is_end_stream(),
+            InboundBody::Http1(body) => body.is_end_stream(),
             InboundBody::Gateway(body) => body.is_end_stream(),
             InboundBody::Ahead { task, .. } => task.is_none(),
         }
@@ -166,6 +208,7 @@ impl Body for InboundBody {
     fn size_hint(&self) -> SizeHint {
         match self {
             InboundBody::Direct(body) => body.size_hint(),
+            InboundBody::Http1(body) => body.size_hint(),
             InboundBody::Gateway(_) | InboundBody::Ahead { .. } => SizeHint::default(),
         }
     }

@@ -12,8 +12,7 @@ use std::sync::LazyLock;
 use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
-use bytes::Bytes;
-use hyper::body::{Body, Frame, Incoming, SizeHint};
+use hyper::body::{Body, Frame, SizeHint};
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
@@ -31,21 +30,26 @@ static LINGER_PERMITS: LazyLock<Semaphore> =
 
 /// A request body that, if it is dropped before its end, is read and discarded for a short time, so
 /// that h2 need not reset the stream.
-pub(crate) struct LingeringBody {
+pub(crate) struct LingeringBody<B: Body + Send + Unpin + 'static> {
     /// `None` only during the drop.
-    body: Option<Incoming>,
+    body: Option<B>,
     is_http2: bool,
 }
 
-impl LingeringBody {
-    /// Wraps the body of a request.
-    pub(crate) fn wrap(request: http::Request<Incoming>) -> http::Request<LingeringBody> {
+impl<B: Body + Send + Unpin + 'static> LingeringBody<B> {
+    /// Wraps the body of an HTTP/2 request.
+    pub(crate) fn new(body: B) -> LingeringBody<B> {
+        LingeringBody { body: Some(body), is_http2: true }
+    }
+
+    /// Wraps the body of a request of any HTTP version.
+    pub(crate) fn wrap(request: http::Request<B>) -> http::Request<LingeringBody<B>> {
         let is_http2 = request.version() == http::Version::HTTP_2;
         request.map(|body| LingeringBody { body: Some(body), is_http2 })
     }
 }
 
-impl Drop for LingeringBody {
+impl<B: Body + Send + Unpin + 'static> Drop for LingeringBody<B> {
     fn drop(&mut self) {
         let Some(mut body) = self.body.take() else { return };
         if !self.is_http2 {
@@ -70,21 +74,21 @@ impl Drop for LingeringBody {
 }
 
 /// Discards frames until the client has ended or cancelled the request.
-fn poll_discard_until_end(body: &mut Incoming, cx: &mut Context<'_>) -> Poll<()> {
+fn poll_discard_until_end(body: &mut (impl Body + Unpin), cx: &mut Context<'_>) -> Poll<()> {
     while !body.is_end_stream()
         && matches!(ready!(Pin::new(&mut *body).poll_frame(cx)), Some(Ok(_)))
     {}
     Poll::Ready(())
 }
 
-impl Body for LingeringBody {
-    type Data = Bytes;
-    type Error = hyper::Error;
+impl<B: Body + Send + Unpin + 'static> Body for LingeringBody<B> {
+    type Data = B::Data;
+    type Error = B::Error;
 
     fn poll_frame(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, hyper::Error>>> {
+    ) -> Poll<Option<Result<Frame<B::Data>, B::Error>>> {
         self.body.as_mut().map_or(Poll::Ready(None), |body| Pin::new(body).poll_frame(cx))
     }
 

@@ -6,6 +6,7 @@
 
 use std::future::poll_fn;
 use std::io::Read as _;
+use std::ops::RangeInclusive;
 use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
@@ -31,6 +32,9 @@ use crate::api::status;
 /// The maximum bytes that are allocated for a message before its data has arrived.
 const PREALLOCATED_BYTES_MAX: usize = 64 << 10;
 
+/// The size, in bytes, from which a message that has arrived in one chunk is not copied.
+const UNCOPIED_BYTES_MIN: usize = 1 << 10;
+
 /// The largest factor by which a gzip message can grow when it is decompressed.
 const GZIP_RATIO_MAX: usize = 1032;
 /// The memory, in bytes, of the buffer and state of a call that tonic serves.
@@ -49,8 +53,17 @@ pub(crate) async fn read_first_message(
     bytes_max: usize,
     intake: Option<&Arc<RequestLimiter>>,
 ) -> Result<(Bytes, Option<RequestMemory>), Status> {
-    // Under a memory limit, only the length is read at first: the rest may have to wait for memory.
     let mut reader = MessageReader::new(bytes_max);
+    if let Some(chunk) = next_chunk(&mut body).await? {
+        // A longer message is not copied. It keeps h2's read buffer of 8 to 32 KiB alive instead,
+        // which a memory limit does not count.
+        if intake.is_none() && is_whole_message(&chunk, UNCOPIED_BYTES_MIN..=bytes_max) {
+            return Ok((chunk.slice(GRPC_PREFIX_BYTES..), None));
+        }
+        reader.push_chunk(chunk)?;
+    }
+
+    // Under a memory limit, only the length is read at first: the rest may have to wait for memory.
     let until = if intake.is_some() { MessageReader::has_length } else { MessageReader::is_done };
     reader.read_until(&mut body, until).await?;
 
@@ -67,6 +80,31 @@ pub(crate) async fn read_first_message(
         _ => None,
     };
     Ok((reader.into_message()?, held))
+}
+
+/// Waits for the next bytes of a body; `None` at its end.
+async fn next_chunk(body: &mut InboundBody) -> Result<Option<Bytes>, Status> {
+    while let Some(frame) = poll_fn(|cx| Pin::new(&mut *body).poll_frame(cx)).await {
+        let frame = frame.map_err(|error| {
+            inbound::downcast_to_status(error)
+                .unwrap_or_else(|error| Status::cancelled(error.to_string()))
+        })?;
+        if let Ok(data) = frame.into_data() {
+            return Ok(Some(data));
+        }
+    }
+    Ok(None)
+}
+
+/// Whether a chunk is exactly one uncompressed message, with a size in `sizes`.
+fn is_whole_message(chunk: &[u8], sizes: RangeInclusive<usize>) -> bool {
+    let Some((&[flag, length @ ..], message)) = chunk.split_first_chunk::<GRPC_PREFIX_BYTES>()
+    else {
+        return false;
+    };
+    flag == 0
+        && u32::from_be_bytes(length) as usize == message.len()
+        && sizes.contains(&message.len())
 }
 
 /// Assembles one gRPC message from the chunks in which it arrives.
@@ -103,15 +141,9 @@ impl MessageReader {
         until: fn(&Self) -> bool,
     ) -> Result<(), Status> {
         while !until(self)
-            && let Some(frame) = poll_fn(|cx| Pin::new(&mut *body).poll_frame(cx)).await
+            && let Some(chunk) = next_chunk(body).await?
         {
-            let frame = frame.map_err(|error| {
-                inbound::downcast_to_status(error)
-                    .unwrap_or_else(|error| Status::cancelled(error.to_string()))
-            })?;
-            if let Ok(data) = frame.into_data() {
-                self.push_chunk(data)?;
-            }
+            self.push_chunk(chunk)?;
         }
         Ok(())
     }
@@ -414,6 +446,16 @@ mod tests {
             reader.push_chunk(Bytes::copy_from_slice(piece)).map_err(text)?;
         }
         reader.into_message().map_err(text)
+    }
+
+    #[test]
+    fn only_one_whole_plain_message_is_taken_without_a_copy() {
+        assert!(is_whole_message(b"\0\0\0\0\x05hello", 5..=5));
+        assert!(!is_whole_message(b"\0\0\0\0\x05hello", 0..=4));
+        assert!(!is_whole_message(b"\x01\0\0\0\x05hello", 0..=9));
+        assert!(!is_whole_message(b"\0\0\0\0\x06hello", 0..=9));
+        assert!(!is_whole_message(b"\0\0\0\0\x04hello", 0..=9));
+        assert!(!is_whole_message(b"\0\0\0\0", 0..=9));
     }
 
     #[test]

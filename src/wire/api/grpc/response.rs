@@ -5,17 +5,18 @@
 //! processor time of a small call: boxed bodies, buffers of 8 KiB, streams of one message.
 
 use std::pin::Pin;
+use std::sync::LazyLock;
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
 use futures::stream::{self, StreamExt as _};
-use http::header::{CONTENT_TYPE, HeaderValue};
+use http::header::{CONTENT_TYPE, HeaderMap, HeaderValue};
 use hyper::body::{Body as HttpBody, Frame, SizeHint};
 use prost::Message;
 use tonic::{Code, Status};
 
 use crate::api::grpc::trailers::success_trailers;
-use crate::api::memory::budget::{BudgetShare, ResponseBudget};
+use crate::api::memory::budget::{BudgetShare, ResponseBudget, large_response_bytes_min};
 use crate::api::memory::chunks::{
     ChunkedEncoder, ENCODE_BATCH_BYTES, begin_grpc_message, encode_grpc_message,
 };
@@ -25,6 +26,35 @@ use crate::api::status;
 use kat_core::store::RangeRows;
 use kat_proto::etcdserverpb::RangeResponse;
 use kat_proto::etcdserverpb::response_op::Response as Reply;
+
+/// A response before it has its HTTP form. The usual one is small, and therefore cheap to move.
+pub(crate) enum Answer {
+    /// The one encoded message of a successful call.
+    Message(Bytes),
+    Other(Box<http::Response<Body>>),
+}
+
+impl Answer {
+    /// Returns the response with its headers.
+    pub(crate) fn into_response(self) -> http::Response<Body> {
+        match self {
+            Answer::Message(message) => grpc_response_with_body(Body::Message(message)),
+            Answer::Other(response) => *response,
+        }
+    }
+}
+
+impl From<http::Response<Body>> for Answer {
+    fn from(response: http::Response<Body>) -> Answer {
+        Answer::Other(Box::new(response))
+    }
+}
+
+impl From<Status> for Answer {
+    fn from(status: Status) -> Answer {
+        status.into_http().into()
+    }
+}
 
 /// Converts a tonic service's response. If the service encodes its messages itself, they become the
 /// body.
@@ -99,8 +129,8 @@ impl HttpBody for Body {
         }
     }
 
-    /// Reports no size for gRPC messages: otherwise hyper would add a `content-length`, which gRPC
-    /// does not need.
+    /// Reports no size for gRPC messages: otherwise the response would get a `content-length`,
+    /// which gRPC does not need.
     fn size_hint(&self) -> SizeHint {
         match self {
             Body::Other(body) => body.size_hint(),
@@ -110,70 +140,56 @@ impl HttpBody for Body {
     }
 }
 
-/// Builds a successful gRPC response with one uncompressed message.
-pub(crate) fn message_response(message: &impl Message) -> http::Response<Body> {
-    match encode_grpc_message(message, false) {
-        Ok(encoded) => grpc_response_with_body(Body::Message(encoded)),
-        Err(status) => status.into_http(),
-    }
-}
-
-/// Builds the response for a message. If there is a budget, a large message first reserves its
-/// memory from it.
-async fn respond_within_budget(
-    message: &impl Message,
-    budget: Option<&ResponseBudget>,
-    share: Option<BudgetShare>,
-) -> http::Response<Body> {
-    let Some(budget) = budget else { return message_response(message) };
-    let share = budget.reserve_unless_held(share, message.encoded_len()).await;
-    attach_budget_share(message_response(message), share)
-}
-
-/// Builds a response with lists of keys. A large response is encoded chunk by chunk, so that its
-/// values are not in memory twice, and its encoding does not delay other requests.
-pub(crate) async fn respond_chunked<M: Message>(
+/// Encodes a response. `kind` wraps it in its variant of `Reply`. If there is a budget, a large
+/// response holds a reservation there until it is sent: `share`, or else a new one.
+pub(crate) async fn answer<M: Message>(
     message: M,
     kind: fn(M) -> Reply,
     budget: Option<&ResponseBudget>,
     share: Option<BudgetShare>,
-) -> http::Response<Body> {
-    let bytes = message.encoded_len();
-    if bytes <= ENCODE_BATCH_BYTES {
-        return respond_within_budget(&message, budget, share).await;
+) -> Result<Answer, Status> {
+    if message.encoded_len() < large_response_bytes_min() {
+        return encode_grpc_message(&message, false).map(Answer::Message);
     }
-
-    // `kind` wraps the message in its variant of `Reply`.
-    let mut pieces = match ChunkedEncoder::new(kind(message), bytes) {
-        Ok(pieces) => Box::new(pieces),
-        Err(status) => return status.into_http(),
-    };
-
-    // `share` is memory that the caller has reserved already. The response holds the reservation
-    // until it is sent.
-    if let Some(budget) = budget
-        && let Some(share) = budget.reserve_unless_held(share, bytes).await
-    {
-        return grpc_response_with_body(Body::Chunks(
-            share.into_response(pieces).into_stream().boxed(),
-        ));
-    }
-
-    let next = move || if pieces.is_done() { None } else { Some(Ok(pieces.next_chunk())) };
-    grpc_response_with_body(Body::Chunks(stream::iter(std::iter::from_fn(next)).boxed()))
+    // Boxed, so that small calls do not carry its state.
+    Box::pin(large_body(message, kind, budget, share))
+        .await
+        .map(|body| grpc_response_with_body(body).into())
 }
 
-/// Attaches a memory reservation to a response, which holds it until the client has read the
-/// message. Without a `share`, returns the response unchanged.
-pub(crate) fn attach_budget_share(
-    response: http::Response<Body>,
+/// Returns the body of a large response. A very large one is encoded chunk by chunk, so that its
+/// values are not in memory twice, and its encoding does not delay other requests.
+async fn large_body<M: Message>(
+    message: M,
+    kind: fn(M) -> Reply,
+    budget: Option<&ResponseBudget>,
     share: Option<BudgetShare>,
-) -> http::Response<Body> {
-    let Some(share) = share else { return response };
-    response.map(|body| match body {
-        Body::Message(message) => Body::Chunks(share.into_response(message).into_stream().boxed()),
-        other => other,
-    })
+) -> Result<Body, Status> {
+    let bytes = message.encoded_len();
+    let share = match budget {
+        Some(budget) => budget.reserve_unless_held(share, bytes).await,
+        None => None,
+    };
+
+    if bytes <= ENCODE_BATCH_BYTES {
+        return Ok(message_body(encode_grpc_message(&message, false)?, share));
+    }
+
+    let mut pieces = Box::new(ChunkedEncoder::new(kind(message), bytes)?);
+    if let Some(share) = share {
+        return Ok(Body::Chunks(share.into_response(pieces).into_stream().boxed()));
+    }
+    let next = move || if pieces.is_done() { None } else { Some(Ok(pieces.next_chunk())) };
+    Ok(Body::Chunks(stream::iter(std::iter::from_fn(next)).boxed()))
+}
+
+/// Returns the body with an encoded message, which holds the memory reservation `share` until the
+/// client has read the message.
+pub(crate) fn message_body(message: Bytes, share: Option<BudgetShare>) -> Body {
+    match share {
+        Some(share) => Body::Chunks(share.into_response(message).into_stream().boxed()),
+        None => Body::Message(message),
+    }
 }
 
 /// Reads a unary response body to its end, and returns the encoded message. Fails with the status
@@ -229,10 +245,14 @@ pub(crate) fn stream_range_response(
     grpc_response_with_body(Body::Chunks(chunks.filter(has_bytes).boxed()))
 }
 
-fn grpc_response_with_body(body: Body) -> http::Response<Body> {
+/// Returns a response with the headers of gRPC.
+pub(crate) fn grpc_response_with_body<B>(body: B) -> http::Response<B> {
+    // A copy hashes no name.
+    static HEADERS: LazyLock<HeaderMap> = LazyLock::new(|| {
+        HeaderMap::from_iter([(CONTENT_TYPE, HeaderValue::from_static("application/grpc"))])
+    });
     let mut response = http::Response::new(body);
-    let grpc = HeaderValue::from_static("application/grpc");
-    response.headers_mut().insert(CONTENT_TYPE, grpc);
+    *response.headers_mut() = HEADERS.clone();
     response
 }
 
@@ -244,6 +264,15 @@ mod tests {
     use crate::api::memory::chunks::GRPC_PREFIX_BYTES;
     use kat_proto::etcdserverpb::{PutRequest, ResponseHeader};
     use kat_proto::mvccpb::KeyValue;
+
+    async fn body_of(response: RangeResponse, budget: Option<&ResponseBudget>) -> Body {
+        let answer = answer(response, Reply::ResponseRange, budget, None).await;
+        answer.unwrap().into_response().into_body()
+    }
+
+    fn message_response(message: &impl Message) -> http::Response<Body> {
+        Answer::Message(encode_grpc_message(message, false).unwrap()).into_response()
+    }
 
     fn next(body: &mut Body) -> Option<Frame<Bytes>> {
         let mut cx = Context::from_waker(std::task::Waker::noop());
@@ -278,9 +307,7 @@ mod tests {
         ] {
             let kvs = (0..keys).map(kv).collect();
             let whole = RangeResponse { header, kvs, more, count: 77 };
-            let mut body = respond_chunked(whole.clone(), Reply::ResponseRange, budget, None)
-                .await
-                .into_body();
+            let mut body = body_of(whole.clone(), budget).await;
             let mut bytes = BytesMut::new();
             let mut frames = 0;
             let trailers = loop {
@@ -299,9 +326,8 @@ mod tests {
     #[tokio::test]
     async fn a_response_that_is_reclaimed_ends_with_an_error() {
         let budget = ResponseBudget::new(1 << 20);
-        let value = vec![7; 700 << 10].into();
-        let put = PutRequest { value, ..Default::default() };
-        let mut body = respond_within_budget(&put, Some(&budget), None).await.into_body();
+        let kvs = vec![KeyValue { value: vec![7; 700 << 10].into(), ..Default::default() }];
+        let mut body = body_of(RangeResponse { kvs, ..Default::default() }, Some(&budget)).await;
         assert!(next(&mut body).unwrap().is_data());
         // A minute is longer than any client may take.
         budget.reclaim_from_slow_clients(

@@ -3,6 +3,8 @@
 //! Erlang's eetcd, which RabbitMQ ships, matches errors by the raw text, and waits for an empty
 //! message after a success. tonic omits that, and escapes more characters than gRPC requires.
 
+use std::sync::LazyLock;
+
 use http::{HeaderMap, HeaderName, HeaderValue};
 
 /// The header or trailer with the status code of a call.
@@ -10,11 +12,15 @@ pub(super) static GRPC_STATUS_HEADER: HeaderName = HeaderName::from_static("grpc
 static GRPC_MESSAGE_HEADER: HeaderName = HeaderName::from_static("grpc-message");
 
 /// Returns the trailers of a successful call, in etcd's form.
-pub(super) fn success_trailers() -> HeaderMap {
-    let mut trailers = HeaderMap::with_capacity(2);
-    trailers.insert(&GRPC_STATUS_HEADER, HeaderValue::from_static("0"));
-    trailers.insert(&GRPC_MESSAGE_HEADER, HeaderValue::from_static(""));
-    trailers
+pub(crate) fn success_trailers() -> HeaderMap {
+    // A copy hashes no name.
+    static SUCCESS: LazyLock<HeaderMap> = LazyLock::new(|| {
+        HeaderMap::from_iter([
+            (GRPC_STATUS_HEADER.clone(), HeaderValue::from_static("0")),
+            (GRPC_MESSAGE_HEADER.clone(), HeaderValue::from_static("")),
+        ])
+    });
+    SUCCESS.clone()
 }
 
 /// Rewrites `grpc-message` to etcd's form, if the headers or trailers have a `grpc-status`.

@@ -18,34 +18,25 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 const BATCH_BYTES: usize = 64 << 10;
 /// The smallest write that begins a batch, in bytes.
 const BATCHED_WRITE_BYTES_MIN: usize = 8 << 10;
-/// The first byte that an HTTP/2 server sends: the high byte of the length of its SETTINGS frame.
-const HTTP2_FIRST_BYTE: u8 = 0;
 
-/// A client's connection, whose large writes are collected if it speaks HTTP/2.
+/// An HTTP/2 connection whose large writes are collected. Only h2 is known to flush again.
 pub(super) struct BatchedWriter<I> {
     io: I,
-    /// Whether large writes are collected; `None` until the first write shows the protocol. Only h2
-    /// is known to flush again: a WebSocket would not.
-    is_enabled: Option<bool>,
+    is_enabled: bool,
     batch: BytesMut,
     /// Whether the last operation wrote part of a large frame, so that another may follow at once.
     expects_more: bool,
 }
 
 impl<I: AsyncWrite + Unpin> BatchedWriter<I> {
-    /// Wraps a connection on which nothing was sent yet. Unless `may_batch`, nothing is collected.
-    pub(super) fn new(io: I, may_batch: bool) -> BatchedWriter<I> {
-        let is_enabled = if may_batch { None } else { Some(false) };
+    /// Wraps a connection. Unless `is_enabled`, nothing is collected.
+    pub(super) fn new(io: I, is_enabled: bool) -> BatchedWriter<I> {
         BatchedWriter { io, is_enabled, batch: BytesMut::new(), expects_more: false }
     }
 
     /// Whether a write of `slices` bypasses the batch.
-    fn passes_through(&mut self, slices: &[IoSlice<'_>]) -> bool {
-        if self.is_enabled.is_none() {
-            let first = slices.iter().find_map(|slice| slice.first());
-            self.is_enabled = first.map(|byte| *byte == HTTP2_FIRST_BYTE);
-        }
-        self.is_enabled != Some(true) || self.batch.is_empty() && !is_large(slices)
+    fn passes_through(&self, slices: &[IoSlice<'_>]) -> bool {
+        !self.is_enabled || self.batch.is_empty() && !is_large(slices)
     }
 
     /// Appends as much of `slices` as fits, and returns the number of bytes.
@@ -242,12 +233,10 @@ mod tests {
     }
 
     #[test]
-    fn http1_and_a_member_with_a_memory_limit_get_no_batches() {
-        for (first, may_batch) in [(&b"HTTP/1.1 101"[..], true), (&[0; 12], false)] {
-            let mut writer = BatchedWriter::new(Socket::default(), may_batch);
-            send(&mut writer, &[first.to_vec(), vec![0; FRAME_BYTES]]);
-            assert_eq!(write_sizes(&writer), [12, FRAME_BYTES]);
-        }
+    fn a_member_with_a_memory_limit_gets_no_batches() {
+        let mut writer = BatchedWriter::new(Socket::default(), false);
+        send(&mut writer, &[vec![0; 12], vec![0; FRAME_BYTES]]);
+        assert_eq!(write_sizes(&writer), [12, FRAME_BYTES]);
     }
 
     proptest! {

@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use hyper::body::Incoming;
 use hyper::service::service_fn;
-use hyper_util::rt::TokioExecutor;
+use hyper_util::rt::TokioIo;
 use hyper_util::server::conn::auto;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -144,8 +144,9 @@ async fn serve_connection(
 
     let http2 =
         http2_settings(role, &Options { streams_max: GRPC_STREAMS_MAX, ..Options::default() });
-    let protocol = connection_builder(TokioExecutor::new(), &http2);
-    let connection = protocol.serve_connection(with_http2_filters(io, http2.streams_max), service);
+    let protocol = connection_builder(&http2);
+    let io = TokioIo::new(with_http2_filters(io, http2.streams_max));
+    let connection = protocol.serve_connection(io, service);
     let close = auto::Connection::graceful_shutdown;
 
     let stop = stop.child_token();

@@ -2,7 +2,8 @@
 //!
 //! A listener (`listener.rs`) accepts connections up to a limit (`limit.rs`, `clients.rs`) and
 //! gives each to a worker thread (`workers.rs`). After the handshake (`handshake.rs`) the
-//! connection hands its requests to the gRPC dispatcher or to the HTTP routes (`connection.rs`).
+//! connection (`connection.rs`, `in_memory.rs`) hands its requests to the gRPC dispatcher or to the
+//! HTTP routes (`requests.rs`). HTTP/2 is served in batches (`http2.rs`, `cork.rs`, `reply.rs`).
 //! Two filters lie between the socket and the HTTP/2 library, because clients of etcd send
 //! what the library refuses: `authority.rs` with `hpack.rs`, and `frames.rs`; `net/filter.rs` is
 //! what they have in common. Listeners that serve only HTTP are in `http_server.rs` and
@@ -16,16 +17,21 @@ pub(super) mod authority;
 mod batching;
 pub(super) mod clients;
 pub(super) mod connection;
+mod cork;
 mod early;
 pub(super) mod frames;
 mod half_close;
 pub(super) mod handshake;
 pub(super) mod hpack;
+mod http2;
 pub(super) mod http_server;
+pub(super) mod in_memory;
 pub(super) mod limit;
 pub(super) mod listener;
 pub(super) mod local_users;
 pub(super) mod peer_server;
+mod reply;
+pub(super) mod requests;
 mod resets;
 mod socket_owner;
 pub(super) mod usage;

@@ -12,7 +12,7 @@ use std::time::Duration;
 use http::StatusCode;
 use hyper::body::Incoming;
 use hyper::service::service_fn;
-use hyper_util::rt::{TokioExecutor, TokioIo};
+use hyper_util::rt::TokioIo;
 use hyper_util::server::conn::auto;
 use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
@@ -141,7 +141,7 @@ async fn serve_connection(
     });
 
     let http2 = http2_settings(Role::Pages, &Options::default());
-    let protocol = connection_builder(TokioExecutor::new(), &http2);
+    let protocol = connection_builder(&http2);
     // Members speak HTTP/1.1, so the filters for gRPC clients are left out.
     let io = Filtered { io, filter: ResetGuard::new(http2.streams_max) };
     let connection = protocol.serve_connection(TokioIo::new(io), service);

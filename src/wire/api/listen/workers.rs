@@ -1,15 +1,14 @@
 //! [`Workers`]: the threads that serve connections.
 //!
-//! A connection and all its requests stay on one thread. So passing a request to its task,
-//! and the response back, wakes no other thread, and all responses that are ready are sent
-//! in one write. With work stealing, the tasks of a connection would run on all threads,
-//! and each response would be a write of its own: that was measured to take a third more
-//! processor time per call.
+//! A connection and all its requests stay on one thread. So a request wakes no other thread, and
+//! all responses that are ready are sent in one write. With work stealing, the tasks of a
+//! connection would run on all threads, and each response would be a write of its own: that was
+//! measured to take a third more processor time per call.
 
 use std::io;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use tokio::runtime::{Builder, Handle};
@@ -17,7 +16,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::api::listen::listener::AcceptedStream;
-use kat_core::replica::Meter;
+use kat_core::replica::{Meter, Replica, WatchedPart};
 use kat_core::tasks::boxed;
 
 /// The most API threads. The applier and the peer connections have one thread each. For a small
@@ -34,48 +33,69 @@ const THREAD_JOIN_TIMEOUT: Duration = Duration::from_secs(2);
 /// The API threads that serve client connections. Dropping the value stops them, and all their
 /// tasks.
 pub(crate) struct Workers {
-    workers: Vec<Handle>,
-    /// Disconnected when all threads have ended.
-    ended: Mutex<mpsc::Receiver<()>>,
+    /// The member whose watchdog checks the threads.
+    replica: Replica,
+    /// One thread for each core, up to `WORKER_THREADS_MAX`.
+    threads_max: usize,
+    /// The threads that have had a connection. The others are not started yet.
+    started: Mutex<Vec<Worker>>,
     next: AtomicUsize,
     stop: CancellationToken,
 }
 
+struct Worker {
+    runtime: Handle,
+    /// Nothing is sent: the channel disconnects when the thread has ended.
+    ended: mpsc::Receiver<()>,
+}
+
 impl Workers {
-    /// Starts a thread for each core, up to `WORKER_THREADS_MAX`.
-    pub(crate) fn start() -> io::Result<Workers> {
+    pub(crate) fn new(replica: Replica) -> Workers {
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
-        let stop = CancellationToken::new();
-        let mut workers = Vec::new();
-        // Nothing is sent: `ended` disconnects once every thread has dropped its `running`.
-        let (running, ended) = mpsc::channel();
-
-        for number in 0..cores.min(WORKER_THREADS_MAX) {
-            let runtime = Builder::new_current_thread().enable_all().build()?;
-            let handle = runtime.handle().clone();
-            let stop = stop.clone();
-            let running = running.clone();
-            std::thread::Builder::new().name(format!("kat-api-{number}")).spawn(move || {
-                Meter::dedicate_thread();
-                runtime.block_on(stop.cancelled());
-                // A read whose client has disconnected ends soon, and may be aborted.
-                runtime.shutdown_timeout(RUNTIME_SHUTDOWN_TIMEOUT);
-                drop(running);
-            })?;
-            workers.push(handle);
+        Workers {
+            replica,
+            threads_max: cores.min(WORKER_THREADS_MAX),
+            started: Mutex::default(),
+            next: AtomicUsize::new(0),
+            stop: CancellationToken::new(),
         }
-
-        Ok(Workers { workers, ended: Mutex::new(ended), next: AtomicUsize::new(0), stop })
     }
 
-    /// Runs a task on each thread, until the threads end.
-    pub(crate) fn spawn_on_each<F>(&self, task: impl Fn() -> F)
-    where
-        F: Future<Output = ()> + Send + 'static,
-    {
-        for worker in &self.workers {
-            worker.spawn(boxed(Meter::default().scope(task())));
+    /// Returns the runtime of the next thread in round-robin order, which is started if necessary.
+    fn next_runtime(&self) -> io::Result<Handle> {
+        let mut started = self.started.lock();
+        if started.len() < self.threads_max {
+            match self.start_worker(started.len()) {
+                Ok(worker) => started.push(worker),
+                Err(error) if started.is_empty() => return Err(error),
+                Err(error) => tracing::debug!(%error, "cannot start another thread of the API"),
+            }
         }
+        let turn = self.next.fetch_add(1, Ordering::Relaxed) % started.len();
+        Ok(started[turn].runtime.clone())
+    }
+
+    fn start_worker(&self, number: usize) -> io::Result<Worker> {
+        let (running, ended) = mpsc::channel();
+        let (report, built) = mpsc::channel();
+        let stop = self.stop.clone();
+        // The thread builds its runtime, because the caller's task may not drop one.
+        std::thread::Builder::new().name(format!("kat-api-{number}")).spawn(move || {
+            let runtime = match Builder::new_current_thread().enable_all().build() {
+                Ok(runtime) => runtime,
+                Err(error) => return report.send(Err(error)).unwrap_or_default(),
+            };
+            report.send(Ok(runtime.handle().clone())).ok();
+            Meter::dedicate_thread();
+            runtime.block_on(stop.cancelled());
+            // A read whose client has disconnected ends soon, and may be aborted.
+            runtime.shutdown_timeout(RUNTIME_SHUTDOWN_TIMEOUT);
+            drop(running);
+        })?;
+
+        let runtime = built.recv().map_err(io::Error::other)??;
+        runtime.spawn(boxed(Meter::default().scope(self.replica.pulse(WatchedPart::Clients))));
+        Ok(Worker { runtime, ended })
     }
 
     /// Serves a connection on the next thread, in round-robin order.
@@ -90,7 +110,7 @@ impl Workers {
     {
         // The socket moves to the worker's runtime, so that its events wake no other thread.
         let attach = accepted.detach_from_runtime()?;
-        let turn = self.next.fetch_add(1, Ordering::Relaxed) % self.workers.len();
+        let runtime = self.next_runtime()?;
 
         let connection = async move {
             match attach() {
@@ -98,7 +118,7 @@ impl Workers {
                 Err(error) => tracing::debug!(%error, "a connection failed before it was served"),
             }
         };
-        connections.spawn_on(boxed(Meter::default().scope(connection)), &self.workers[turn]);
+        connections.spawn_on(boxed(Meter::default().scope(connection)), &runtime);
         Ok(())
     }
 }
@@ -106,6 +126,9 @@ impl Workers {
 impl Drop for Workers {
     fn drop(&mut self) {
         self.stop.cancel();
-        self.ended.get_mut().recv_timeout(THREAD_JOIN_TIMEOUT).ok();
+        let end = Instant::now() + THREAD_JOIN_TIMEOUT;
+        for worker in self.started.get_mut() {
+            worker.ended.recv_timeout(end.saturating_duration_since(Instant::now())).ok();
+        }
     }
 }

@@ -231,7 +231,7 @@ impl CallMetricFamilies {
         let mut seconds = Vec::new();
         if has_latency_histogram(method) {
             // etcd names a request by its message.
-            let request = method.input.name().trim_end_matches("Request");
+            let request = method.input_name.trim_end_matches("Request");
             let by = |success: &str| self.seconds.with_label_values(&[request, success]);
             seconds.push(["false", "true"].map(by));
         }
