@@ -159,6 +159,16 @@ impl Core {
         self.stalls.condition = condition;
     }
 
+    /// Returns how many of the next ticks only count. They end when a follower has not heard its
+    /// leader for half an election timeout.
+    pub fn idle_ticks(&self) -> usize {
+        let raft = &self.node.raft;
+        if raft.state != StateRole::Follower || raft.leader_id == raft::INVALID_ID {
+            return 0;
+        }
+        (raft.election_timeout() / 2).saturating_sub(raft.election_elapsed + 1)
+    }
+
     /// Advances raft's election and heartbeat timers by one tick.
     pub fn tick(&mut self) {
         self.durable_commit.tick();

@@ -21,6 +21,7 @@ use super::reads::rounds::ReadIndexRounds;
 use super::received::{ReceivedSnapshot, RestoredStore};
 use super::shared::ReplicaState;
 use super::status::Status;
+use super::ticks::TickSchedule;
 use super::watchdog::Watchdog;
 use crate::budget;
 use crate::consensus::{Change, CommittedEntry, Core, Fetch, LogWrite, Role, Turn, transfer};
@@ -50,6 +51,9 @@ pub struct Outbox {
 const UNWRITTEN_LOG_BYTES_MAX: usize = 64 << 20;
 /// The ticks after which an unanswered proposal may count as lost and free its admission permit.
 const PROPOSAL_LOST_AFTER_TICKS: u32 = 3;
+/// The least election timeout with which an only member defers its ticks. A shorter one allows
+/// leases that would not survive a pause of the process that is mistaken for sleep.
+const SLEEPER_ELECTION_TIMEOUT_MIN: Duration = Duration::from_secs(1);
 /// How long a stopping member waits for its pending proposals and for a leadership transfer.
 const STOP_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -75,7 +79,7 @@ pub struct Driver {
     acts_on_stalls: bool,
     /// The last term in which the leader was known to answer ReadIndex requests.
     asked_in: Term,
-    next_tick: Duration,
+    ticks: TickSchedule,
     pub(super) next_expiry: Duration,
     /// The index of the last lease expiry entry. The next is proposed once that one is applied.
     pub(super) expiry: LogIndex,
@@ -94,7 +98,7 @@ impl Driver {
         let now = shared.now();
         let heartbeat = shared.timings.heartbeat;
         // A sole voter has campaigned: its first turn is due at once.
-        let next_tick = if core.is_sole_voter() { now } else { now + heartbeat };
+        let first_tick = if core.is_sole_voter() { now } else { now + heartbeat };
         Driver {
             core,
             reads: ReadIndexRounds::new(shared.timings.request_timeout),
@@ -109,7 +113,7 @@ impl Driver {
             watchdog: Watchdog::default(),
             acts_on_stalls: true,
             asked_in: Term::default(),
-            next_tick,
+            ticks: TickSchedule::new(first_tick, heartbeat),
             next_expiry: now,
             expiry: LogIndex::default(),
             checkpoints: LeaseCheckpointProposer::default(),
@@ -124,9 +128,40 @@ impl Driver {
         self.acts_on_stalls = false;
     }
 
-    /// Returns the time until the next raft tick: how long the driver may sleep without an input.
+    /// Returns the time until the next raft tick.
     pub fn patience(&self, now: Duration) -> Duration {
-        self.next_tick.saturating_sub(now)
+        self.ticks.next().saturating_sub(now)
+    }
+
+    /// Returns how long the driver's thread may sleep without an input. The ticks of that time are
+    /// deferred (`ticks.rs`).
+    pub fn begin_sleep(&mut self, now: Duration) -> Duration {
+        // The watchdog measures the steps of a long entry in ticks.
+        let is_applying = self.shared.progress.backlog_bytes() > 0;
+        let end = if is_applying { self.ticks.next() } else { self.next_deadline() };
+        self.ticks.sleep_until(end);
+        self.shared.lessor.on_sleep(end);
+        end.saturating_sub(now)
+    }
+
+    /// Whether the driver's thread must be woken, because a turn has ended its reason to sleep.
+    pub fn must_interrupt_sleep(&mut self) -> bool {
+        self.ticks.end_sleep_beyond(self.next_deadline())
+    }
+
+    /// Returns the latest time for the next turn.
+    fn next_deadline(&self) -> Duration {
+        let next_tick = self.ticks.next();
+        if self.stop_by.is_some() {
+            next_tick
+        } else if self.core.is_only_member() && self.shared.lessor.leads() {
+            if self.shared.timings.election_timeout() < SLEEPER_ELECTION_TIMEOUT_MIN {
+                return next_tick;
+            }
+            self.next_expiry.max(next_tick)
+        } else {
+            self.ticks.after_deferring(self.core.idle_ticks())
+        }
     }
 
     /// Whether this member leads other voters, and its log has uncommitted entries.
@@ -139,7 +174,11 @@ impl Driver {
     pub fn turn(&mut self, inputs: Vec<Input>, now: Duration) -> Outbox {
         let mut outbox = Outbox::default();
 
-        // Inputs come first, so that every later step sees the newest term, leader and commit
+        while let Some(due) = self.ticks.take_deferred(now) {
+            self.tick(due);
+        }
+
+        // Inputs come next, so that every later step sees the newest term, leader and commit
         // index. Proposals are only collected here, so that they can share log entries.
         let mut proposals = Vec::new();
         for input in inputs {
@@ -168,7 +207,10 @@ impl Driver {
         // raft allows an election or a membership change only after the previous change is applied,
         // so it learns the applied index before the tick and the next change.
         self.core.on_applied(self.shared.progress.applied_index());
-        self.maybe_tick(now);
+        if let Some(late) = self.ticks.take_due(now) {
+            self.tick(now);
+            self.count_late_heartbeat(late);
+        }
         self.changes.maybe_propose_next(&mut self.core, &self.shared, now);
 
         // Proposals that had to wait for a leader go before this turn's own proposals.
@@ -417,12 +459,8 @@ impl Driver {
         }
     }
 
-    /// Runs raft's tick if it is due, and expires the proposals and reads that have timed out.
-    fn maybe_tick(&mut self, now: Duration) {
-        if now < self.next_tick {
-            return;
-        }
-
+    /// Runs raft's tick, and expires the proposals and reads that have timed out.
+    fn tick(&mut self, now: Duration) {
         // The stall level is set first, because raft's tick acts on it.
         let condition = self.watchdog.on_tick(&self.shared, self.unwritten > 0, now);
         if self.acts_on_stalls {
@@ -432,13 +470,6 @@ impl Driver {
         self.shared.lessor.on_tick(now, self.shared.timings.heartbeat);
         self.shared.admission.on_tick(self.shared.timings.heartbeat);
         self.maybe_transfer_for_slow_disk();
-
-        self.count_late_heartbeat(now.saturating_sub(self.next_tick));
-        self.next_tick += self.shared.timings.heartbeat;
-        if self.next_tick <= now {
-            // After a suspend the missed ticks are dropped, so that they cause no election.
-            self.next_tick = now + self.shared.timings.heartbeat;
-        }
 
         // Held proposals expire before the other waiters, so that their callers learn that nothing
         // was proposed. A plain timeout would leave the outcome unknown.

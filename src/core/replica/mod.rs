@@ -85,6 +85,7 @@ mod status;
 pub mod stock;
 #[cfg(test)]
 mod tests;
+mod ticks;
 mod tokens;
 mod trust;
 mod watchdog;

@@ -25,7 +25,7 @@ use std::sync::{Arc, Weak};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 use super::applier::{Applier, entry_backlog_bytes};
 use super::clock::Clock;
@@ -231,40 +231,29 @@ struct SharedThreadState {
     shared: Arc<ReplicaState>,
 }
 
-/// The next step for a thread that has just run the driver on a batch of inputs.
-struct DriverTurnOutcome {
-    /// How long the driver is idle unless an input arrives.
-    idle_for: Duration,
-    /// Whether this thread applies the committed entries, because they are small.
-    apply_here: bool,
-}
-
 /// The maximum bytes of committed entries that the writer applies itself instead of waking the
 /// applier: a few small commands.
 const WRITER_APPLY_BYTES_MAX: usize = 2048;
 
 impl SharedThreadState {
-    /// Runs the driver once on the batch that `inputs` takes from the inbox. If that commits at
-    /// most `small` bytes of entries, the caller must apply them.
+    /// Runs the driver once on the batch that `inputs` takes from the inbox. Returns true if that
+    /// has committed entries of at most `small` bytes, which the caller must apply.
     fn run_guarded_driver_turn(
         &self,
-        mut driver: MutexGuard<'_, Driver>,
+        driver: &mut Driver,
         inputs: impl FnOnce(&Inbox) -> Vec<Input>,
         small: usize,
-    ) -> DriverTurnOutcome {
-        let turn =
-            self.shared.run_unless_crashed(|| self.run_driver_turn(&mut driver, inputs, small));
-        turn.unwrap_or(DriverTurnOutcome { idle_for: Duration::ZERO, apply_here: false })
+    ) -> bool {
+        self.shared.run_unless_crashed(|| self.run_driver_turn(driver, inputs, small)) == Some(true)
     }
 
-    /// Runs the driver once, and passes its output to the peers and the other threads. The caller
-    /// must apply the committed entries if they have at most `small` bytes.
+    /// Runs the driver once, and passes its output to the peers and the other threads.
     fn run_driver_turn(
         &self,
         driver: &mut Driver,
         inputs: impl FnOnce(&Inbox) -> Vec<Input>,
         small: usize,
-    ) -> DriverTurnOutcome {
+    ) -> bool {
         let shared = &self.shared;
         let mut inputs = inputs(&shared.inbox);
         let now = shared.now();
@@ -311,10 +300,13 @@ impl SharedThreadState {
         if stop && !shared.inbox.is_shut_down() {
             shared.inbox.shut_down();
         }
-        DriverTurnOutcome { idle_for: driver.patience(shared.now()), apply_here: is_small }
+        if driver.must_interrupt_sleep() {
+            shared.inbox.wake_driver();
+        }
+        is_small
     }
 
-    /// Runs the driver after each input and at each raft tick, until the member shuts down.
+    /// Runs the driver after each input and for raft's ticks, until the member shuts down.
     fn run_driver_loop(&self) {
         let inbox = &self.shared.inbox;
         let mut patience = Duration::ZERO;
@@ -327,12 +319,9 @@ impl SharedThreadState {
             }
 
             // With a limit of 0 bytes, all committed entries go to the applier's thread.
-            let outcome = self.run_guarded_driver_turn(
-                self.driver.lock(),
-                Inbox::take_inputs_outside_writer,
-                0,
-            );
-            patience = outcome.idle_for;
+            let mut driver = self.driver.lock();
+            self.run_guarded_driver_turn(&mut driver, Inbox::take_inputs_outside_writer, 0);
+            patience = driver.begin_sleep(self.shared.now());
         }
     }
 
@@ -343,7 +332,7 @@ impl SharedThreadState {
             waiting.extend(writes);
             if waiting.is_empty() {
                 // Proposals have woken the writer. This turn makes log writes of them.
-                self.run_guarded_driver_turn(self.driver.lock(), Inbox::take_all, 0);
+                self.run_guarded_driver_turn(&mut self.driver.lock(), Inbox::take_all, 0);
             }
 
             while !waiting.is_empty() && self.shared.crash.reason().is_none() {
@@ -358,12 +347,12 @@ impl SharedThreadState {
                     inputs.extend(inbox.take_inputs_after_write());
                     inputs
                 };
-                let outcome = self.run_guarded_driver_turn(
-                    self.driver.lock(),
+                let applies_here = self.run_guarded_driver_turn(
+                    &mut self.driver.lock(),
                     inputs,
                     WRITER_APPLY_BYTES_MAX,
                 );
-                if outcome.apply_here {
+                if applies_here {
                     self.try_apply_on_writer();
                 }
             }
@@ -373,10 +362,10 @@ impl SharedThreadState {
     /// Runs the driver once on the thread of the peer connections. That thread applies no entries:
     /// a small entry may delete a million keys, and heartbeats must not wait for that.
     fn drive_on_peer_thread(&self) {
-        let driver = self.driver.lock();
+        let mut driver = self.driver.lock();
         // `RunningMember::stop` does not wait for this thread. The inbox ends under the same lock.
         if !self.shared.inbox.is_shut_down() {
-            self.run_guarded_driver_turn(driver, Inbox::take_inputs_outside_writer, 0);
+            self.run_guarded_driver_turn(&mut driver, Inbox::take_inputs_outside_writer, 0);
         }
     }
 

@@ -11,6 +11,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use tokio::sync::Notify;
 
 use super::clock::Timings;
 
@@ -92,6 +93,8 @@ pub(super) struct ProgressBeacon {
     silent: AtomicUsize,
     /// Progress reports of the watched work since the last raft tick.
     beats: AtomicUsize,
+    /// Asks a thread that may be idle to prove that it runs.
+    probes: Notify,
 }
 
 impl ProgressBeacon {
@@ -99,6 +102,15 @@ impl ProgressBeacon {
     pub(super) fn report_progress(&self) {
         self.silent.store(0, Ordering::Relaxed);
         self.beats.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Answers the probes of the watchdog. Never returns. An answer is no beat, because it says
+    /// nothing about the time since the tick that has asked for it.
+    pub(super) async fn answer_probes(&self) {
+        loop {
+            self.silent.store(0, Ordering::Relaxed);
+            self.probes.notified().await;
+        }
     }
 }
 
@@ -120,18 +132,27 @@ impl StallSignals {
             part,
             silent: AtomicUsize::new(0),
             beats: AtomicUsize::new(0),
+            probes: Notify::new(),
         });
         self.pulses.lock().push(Arc::downgrade(&pulse));
         pulse
     }
 
     /// Counts a raft tick for each watched thread or operation, and calls `visit` with its part and
-    /// the ticks since it last reported progress.
-    pub(super) fn count_ticks_without_progress(&self, mut visit: impl FnMut(WatchedPart, usize)) {
+    /// the ticks since it last reported progress. Probes those that were silent for `probe_ticks`.
+    pub(super) fn count_ticks_without_progress(
+        &self,
+        probe_ticks: usize,
+        mut visit: impl FnMut(WatchedPart, usize),
+    ) {
         self.pulses.lock().retain(|pulse| {
             let Some(pulse) = pulse.upgrade() else { return false };
             pulse.beats.store(0, Ordering::Relaxed);
-            visit(pulse.part, pulse.silent.fetch_add(1, Ordering::Relaxed));
+            let silent = pulse.silent.fetch_add(1, Ordering::Relaxed);
+            if silent >= probe_ticks * pulse.part.stall_tolerance_factor() {
+                pulse.probes.notify_one();
+            }
+            visit(pulse.part, silent);
             true
         });
     }

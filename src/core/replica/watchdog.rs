@@ -13,12 +13,15 @@
 
 use std::time::Duration;
 
-use tokio::time::sleep;
-
 use super::replica::Replica;
 use super::shared::ReplicaState;
 use super::stall::{Stall, WatchedPart, stall_report_delay};
 use crate::consensus::{StallLevel, Turn};
+use crate::tasks::next_check;
+
+/// How often the runtime of the listeners reports progress by itself. These reports tell a stall of
+/// the driver from a pause of the process.
+const LISTENERS_BEAT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How many times longer than all its earlier steps the last step of applying an entry may take.
 /// The store reports no progress while it writes the entry's batch and publishes its events.
@@ -90,7 +93,7 @@ impl Watchdog {
         compare(WatchedPart::LogWrites, self.writing);
         compare(WatchedPart::LogReads, self.reading);
         // This calls `compare` for the other watched parts.
-        vitals.count_ticks_without_progress(compare);
+        vitals.count_ticks_without_progress(shared.timings.election_ticks / 3, compare);
         let (part, ticks) = worst;
 
         let timings = &shared.timings;
@@ -154,17 +157,21 @@ impl Replica {
         if shared.inbox.is_shut_down() { None } else { Some(stall) }
     }
 
-    /// Returns a task that periodically proves that the runtime which polls it is running. The
+    /// Returns a task that proves to the watchdog that the runtime which polls it is running. The
     /// watchdog checks `part` until the task is dropped.
     pub fn pulse(&self, part: WatchedPart) -> impl Future<Output = ()> + Send + use<> {
-        let shared = self.shared_state();
-        let pulse = shared.progress.vitals.watch_for_stall(part);
-        let interval = shared.timings.election_timeout() / 3;
+        let pulse = self.shared_state().progress.vitals.watch_for_stall(part);
         async move {
-            loop {
-                pulse.report_progress();
-                sleep(interval).await;
-            }
+            let beat = async {
+                if part != WatchedPart::Listeners {
+                    return;
+                }
+                loop {
+                    next_check(LISTENERS_BEAT_INTERVAL).await;
+                    pulse.report_progress();
+                }
+            };
+            tokio::join!(pulse.answer_probes(), beat);
         }
     }
 }

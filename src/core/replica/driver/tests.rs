@@ -1,6 +1,8 @@
 //! Tests of a member without threads: a test runs its turns, moves its clock, and answers for
 //! the other members.
 
+mod sleep;
+
 use std::ops::ControlFlow;
 
 use futures::FutureExt as _;

@@ -139,6 +139,11 @@ impl Lessor {
         self.inner.lock().time.on_tick(now, heartbeat);
     }
 
+    /// Records that the driver sleeps until `end`, which is no pause of the process.
+    pub(in crate::replica) fn on_sleep(&self, end: Duration) {
+        self.inner.lock().time.on_sleep(end);
+    }
+
     /// Replaces all leases with those of a snapshot: `(id, TTL in seconds, last checkpoint or 0)`.
     /// Only followers receive snapshots, and they track no deadlines.
     pub fn replace(&self, leases: Vec<(LeaseId, i64, i64)>) {

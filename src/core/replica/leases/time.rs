@@ -18,6 +18,8 @@ pub(in crate::replica) struct LeaseClock {
     heartbeat: Option<Duration>,
     /// The most recent reading of the member's clock.
     seen: Duration,
+    /// The time until which the driver sleeps, so that the clock need not be read.
+    sleeps_until: Duration,
     paused: Duration,
 }
 
@@ -29,17 +31,22 @@ impl LeaseClock {
         self.seen = self.seen.max(now);
     }
 
+    /// Records that the next tick is expected only at `end`.
+    pub(in crate::replica) fn on_sleep(&mut self, end: Duration) {
+        self.sleeps_until = end;
+    }
+
     /// Converts `now` from the member's clock to the lease clock, which excludes pauses of the
     /// process. Every call checks for a pause, because any thread may be the first to run after
     /// one, or may have read `now` before it.
     pub(in crate::replica) fn lease_time_at(&mut self, now: Duration) -> Duration {
         let Some(heartbeat) = self.heartbeat else { return now };
-        let gap = now.saturating_sub(self.seen);
+        let gap = now.saturating_sub(self.seen.max(self.sleeps_until.saturating_sub(heartbeat)));
         if gap > PROCESS_PAUSE_THRESHOLD.max(3 * heartbeat) {
             // One heartbeat counts, so that leases expire on a machine that is always late, too.
             self.paused += gap - heartbeat;
         }
-        self.seen += gap;
+        self.seen = self.seen.max(now);
         self.seen - self.paused
     }
 }
