@@ -12,6 +12,7 @@ use http::Uri;
 use hyper_util::client::legacy::connect::{Connected, Connection};
 use hyper_util::rt::TokioIo;
 use rustix::net::sockopt;
+use tokio::io::BufReader;
 use tokio::net::{TcpStream, UnixStream};
 use tokio::time::timeout;
 
@@ -22,6 +23,9 @@ use kat_proto::endpoint::{Endpoint, Socket};
 
 /// How long the TLS handshake may take.
 const TLS_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The size of the buffer between the socket and TLS, which would read 4 KiB with each system call.
+const TLS_READ_BUFFER_BYTES: usize = 32 << 10;
 
 /// The TCP user timeout: how long sent data may stay unacknowledged. It is long because a member
 /// that receives a snapshot may be waiting for its disk.
@@ -107,6 +111,7 @@ impl Connector {
                     let text = format!("the TLS handshake with {name} timed out");
                     io::Error::new(io::ErrorKind::TimedOut, text)
                 };
+                let io = BufReader::with_capacity(TLS_READ_BUFFER_BYTES, io);
                 let handshake = timeout(TLS_HANDSHAKE_TIMEOUT, tls.connect(io, &name)).await;
                 Box::new(handshake.map_err(late)??)
             }

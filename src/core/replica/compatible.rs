@@ -15,9 +15,6 @@ use kat_proto::etcdserverpb::LeaseRevokeRequest;
 use kat_proto::ids::{MemberId, ProposalId};
 use kat_proto::kat::log::{ClusterVersion, Stamp};
 
-/// The initial buffer size for an encoded command, in bytes. Most commands fit.
-const COMMAND_BUFFER_BYTES: usize = 512;
-
 impl ReplicaState {
     /// Encodes a request as a raft proposal. `count` is the local proposal id under which the
     /// caller waits, or 0 if no caller waits.
@@ -60,7 +57,7 @@ impl ReplicaState {
         stamp: Option<&Stamp>,
     ) -> Proposal {
         let id = ProposalId { member: self.identity.member, boot: self.boot, count };
-        let mut command = Vec::with_capacity(COMMAND_BUFFER_BYTES);
+        let mut command = Vec::new();
         let format = || self.reader.format();
         let uncompressed_len =
             store::append_stamped_command(&mut command, id, caller, request, stamp, format);

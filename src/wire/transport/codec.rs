@@ -122,6 +122,12 @@ impl RaftStreamEncoder {
     }
 }
 
+/// Returns an upper bound on the bytes that a message takes on a stream.
+pub(super) fn encoded_bytes_max(message: &Message) -> usize {
+    // The short form has a tag, a count, a commit index, and a length for each entry.
+    prost::Message::encoded_len(message) + size_of::<u64>() * (3 + message.entries.len())
+}
+
 /// Writes a protobuf message, prefixed with its length in eight bytes.
 pub(super) fn write_length_prefixed(message: &impl prost::Message, out: &mut BytesMut) {
     let length = message.encoded_len();

@@ -4,23 +4,27 @@
 use std::io;
 use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use futures::StreamExt as _;
 
-/// A buffered reader of an HTTP body. It allocates memory only for bytes that have arrived, however
-/// many the caller requests.
+/// The most memory, in bytes, that is allocated for bytes that have not arrived yet.
+const PREALLOCATED_BYTES_MAX: usize = 1 << 20;
+
+/// A buffered reader of an HTTP body. A caller that requests very many bytes gets the memory for
+/// them only as they arrive.
 pub(super) struct BodyReader {
     body: axum::body::BodyDataStream,
     /// The idle timeout: the longest wait for the next chunk.
     patience: Duration,
-    received: BytesMut,
+    /// The unread rest of the last chunk.
+    received: Bytes,
 }
 
 impl BodyReader {
     /// Creates a reader that fails if no chunk of the body arrives within the idle timeout
     /// `patience`.
     pub(super) fn new(body: axum::body::Body, patience: Duration) -> BodyReader {
-        BodyReader { body: body.into_data_stream(), patience, received: BytesMut::new() }
+        BodyReader { body: body.into_data_stream(), patience, received: Bytes::new() }
     }
 
     /// Reads exactly `size` bytes.
@@ -28,11 +32,14 @@ impl BodyReader {
     /// # Errors
     /// Fails if the body ends early, the connection breaks, or the idle timeout expires.
     pub(super) async fn read_exact(&mut self, size: usize) -> io::Result<Bytes> {
-        while self.received.len() < size {
-            let piece = self.receive_chunk().await?.ok_or(io::ErrorKind::UnexpectedEof)?;
-            self.received.extend_from_slice(&piece);
+        // The bytes are copied, or a small entry would keep the connection's whole buffer alive.
+        let mut bytes = Vec::with_capacity(size.min(PREALLOCATED_BYTES_MAX));
+        while bytes.len() < size {
+            let mut chunk = self.next_chunk().await?.ok_or(io::ErrorKind::UnexpectedEof)?;
+            self.received = chunk.split_off(chunk.len().min(size - bytes.len()));
+            bytes.extend_from_slice(&chunk);
         }
-        Ok(self.received.split_to(size).freeze())
+        Ok(bytes.into())
     }
 
     /// Reads a big-endian `u64`.
@@ -46,7 +53,7 @@ impl BodyReader {
         if self.received.is_empty() {
             return self.receive_chunk().await;
         }
-        Ok(Some(self.received.split().freeze()))
+        Ok(Some(std::mem::take(&mut self.received)))
     }
 
     async fn receive_chunk(&mut self) -> io::Result<Option<Bytes>> {

@@ -10,12 +10,13 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use hyper::body::{Body, Frame};
 use prometheus::IntCounter;
-use tokio::time::{Interval, MissedTickBehavior, interval};
+use tokio::time::{Sleep, sleep};
 
-use super::codec::{RaftStreamEncoder, RaftStreamKind};
+use super::codec::{RaftStreamEncoder, RaftStreamKind, encoded_bytes_max};
 use super::local::LocalMember;
 use super::queue::QueueConsumer;
 use super::stock::has_kat_entries;
+use kat_core::tasks::next_check_time;
 use kat_proto::ids::MemberId;
 
 /// How long a peer may send nothing before the connection counts as dead, as in etcd.
@@ -33,7 +34,7 @@ pub(super) struct OutgoingStream {
     is_stock: bool,
     messages: QueueConsumer,
     encoder: RaftStreamEncoder,
-    heartbeats: Interval,
+    next_keep_alive: Pin<Box<Sleep>>,
     sent_bytes: IntCounter,
 }
 
@@ -46,11 +47,10 @@ impl OutgoingStream {
         is_stock: bool,
         messages: QueueConsumer,
     ) -> OutgoingStream {
-        let mut heartbeats = interval(PEER_IDLE_TIMEOUT / 3);
-        heartbeats.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let next_keep_alive = Box::pin(sleep(Duration::ZERO));
         let sent_bytes = local.metrics.sent_bytes.with_label_values(&[to.to_string()]);
         let encoder = RaftStreamEncoder::new(channel);
-        OutgoingStream { local, to, is_stock, messages, encoder, heartbeats, sent_bytes }
+        OutgoingStream { local, to, is_stock, messages, encoder, next_keep_alive, sent_bytes }
     }
 }
 
@@ -71,6 +71,7 @@ impl Body for OutgoingStream {
                 return Poll::Ready(None);
             }
             Poll::Ready(Some(messages)) => {
+                piece.reserve(messages.iter().map(encoded_bytes_max).sum());
                 for message in &messages {
                     self.encoder.write_message(message, &mut piece);
                 }
@@ -78,7 +79,8 @@ impl Body for OutgoingStream {
             Poll::Ready(None) => return Poll::Ready(None),
             Poll::Pending => {
                 // The peer treats a silent stream as dead.
-                ready!(self.heartbeats.poll_tick(cx));
+                ready!(self.next_keep_alive.as_mut().poll(cx));
+                self.next_keep_alive.as_mut().reset(next_check_time(PEER_IDLE_TIMEOUT / 3));
                 self.encoder.write_keep_alive(&mut piece);
             }
         }

@@ -12,6 +12,7 @@ use serde::Deserialize;
 use super::local::LocalMember;
 use super::outgoing::PEER_IDLE_TIMEOUT;
 use super::urls::PeerUrls;
+use kat_core::tasks::next_check;
 use kat_proto::ids::MemberId;
 
 /// The interval between probes of a peer, as in etcd.
@@ -89,7 +90,7 @@ pub(super) async fn probe_periodically(
             }
         }
 
-        tokio::time::sleep(PROBE_EVERY).await;
+        next_check(PROBE_EVERY).await;
     }
 }
 

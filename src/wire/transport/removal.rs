@@ -8,6 +8,7 @@ use prost::Message as _;
 
 use super::outgoing::PEER_IDLE_TIMEOUT;
 use super::transport::Transport;
+use kat_core::tasks::next_check;
 use kat_proto::kat::peer::Message;
 
 /// How often a member without a snapshot asks its peers whether it was removed.
@@ -28,11 +29,12 @@ impl Transport {
             let local = self.local_member().ok();
             let difference =
                 local.and_then(|local| local.differing.describe_if_outvoted(&local.replica));
-            // Sleep before returning too: the other members need time to see the difference.
-            tokio::time::sleep(HISTORY_CHECK_EVERY).await;
             if let Some(difference) = difference {
+                // The other members need time to see the difference.
+                tokio::time::sleep(HISTORY_CHECK_EVERY).await;
                 return difference;
             }
+            next_check(HISTORY_CHECK_EVERY).await;
         }
     }
 
