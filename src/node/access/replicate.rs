@@ -15,6 +15,7 @@ use crate::context::node::NodeContext;
 use crate::data_dir::copy;
 use crate::join;
 use crate::pki::{CertificateLedger, Pki, RotationStep};
+use kat_core::tasks::next_check;
 use kat_proto::etcdserverpb::RangeRequest;
 use kat_proto::ids::Revision;
 use kat_server::errors::{Kind, Report, store};
@@ -120,7 +121,7 @@ async fn sync_ledger_forever(local: &NodeContext) {
         tokio::select! {
             () = local.access.changed.notified() => {}
             Some(_) = local.replica.members_changed(&members) => {}
-            () = sleep(LEDGER_RESYNC_INTERVAL) => {}
+            () = next_check(LEDGER_RESYNC_INTERVAL) => {}
         }
     }
 }

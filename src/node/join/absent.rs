@@ -7,10 +7,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use tokio::time::{Instant, MissedTickBehavior, interval};
+use tokio::time::Instant;
 
 use super::changes::{is_reachable, remove_if_learner};
 use crate::context::node::NodeContext;
+use kat_core::tasks::next_check;
 use kat_proto::ids::MemberId;
 use kat_server::errors::Report;
 
@@ -23,12 +24,10 @@ type LearnerFirstSeenTimes = BTreeMap<u64, Option<Instant>>;
 
 /// Removes absent learners while this member is the raft leader. It never returns.
 pub(crate) async fn remove_absent_learners(local: NodeContext) {
-    let mut ticks = interval(LEARNER_CHECK_INTERVAL);
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut seen = LearnerFirstSeenTimes::new();
 
     loop {
-        ticks.tick().await;
+        next_check(LEARNER_CHECK_INTERVAL).await;
         if !local.replica.status().is_leader {
             // The timeouts start again if this member regains the leadership.
             seen.clear();

@@ -8,14 +8,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::{FutureExt as _, join_all};
-use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use crate::context::node::NodeContext;
 use crate::pki::{NodeTls, log_renewal_failure};
 use crate::ports::{NodeListeners, Ports, listen_addresses};
 use crate::{certificates, join};
-use kat_core::tasks::spawn_blocking;
+use kat_core::tasks::{next_check, spawn_blocking};
 use kat_proto::endpoint::Endpoint;
 use kat_proto::ids::MemberId;
 use kat_server::config::{Address, AddressTracker, Config};
@@ -51,7 +50,7 @@ pub(crate) async fn rebind_on_address_change(
 async fn wait_for_new_address(local: &NodeContext, tracker: &mut AddressTracker) -> Ports {
     let mut failed_at = None;
     loop {
-        sleep(ADDRESS_CHECK_INTERVAL).await;
+        next_check(ADDRESS_CHECK_INTERVAL).await;
         let Some(address) = detect_address_change(local, tracker).await else { continue };
         let old = local.location.current_config().address.ip;
         let new = address.ip;

@@ -7,12 +7,13 @@
 
 use std::time::Duration;
 
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use crate::context::node::NodeContext;
 use crate::join::propose_member_change;
 use kat_core::replica::Replica;
 use kat_core::store::{Caller, Request};
+use kat_core::tasks::next_check;
 use kat_proto::endpoint::Endpoint;
 use kat_proto::etcdserverpb::Member;
 use kat_proto::kat::log::{MemberAttributes, MemberUpdate};
@@ -34,7 +35,7 @@ pub(crate) async fn keep_urls_published(local: NodeContext) {
     let mut is_listed = false;
     let mut has_moved = false;
     loop {
-        sleep(URL_CHECK_INTERVAL).await;
+        next_check(URL_CHECK_INTERVAL).await;
         if moves.has_changed().unwrap_or(false) {
             moves.mark_unchanged();
             is_listed = false;

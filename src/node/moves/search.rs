@@ -9,9 +9,9 @@ use std::time::{Duration, Instant};
 
 use futures::future::join_all;
 use serde::{Deserialize, Serialize};
-use tokio::time::sleep;
 
 use crate::context::node::NodeContext;
+use kat_core::tasks::next_check;
 use kat_proto::endpoint::Endpoint;
 use kat_proto::ids::MemberId;
 
@@ -78,7 +78,7 @@ pub(crate) async fn announce_periodically(local: NodeContext) {
             local.location.set_unreachable(is_in_doubt);
             searched = Instant::now();
         }
-        sleep(DISCONNECTED_ANNOUNCE_INTERVAL).await;
+        next_check(DISCONNECTED_ANNOUNCE_INTERVAL).await;
     }
 }
 

@@ -6,7 +6,9 @@
 use std::path::Path;
 
 use jiff::Timestamp;
+use parking_lot::Mutex;
 use rcgen::KeyPair;
+use sha2::{Digest as _, Sha256};
 
 use super::authority::{CaSigner, SECONDS_PER_DAY, key_hash};
 use super::bundle::{CaBundle, CaCertificate};
@@ -31,7 +33,17 @@ pub(super) fn current_ca(dir: &Path) -> Result<CaCertificate, Report> {
 
 /// Returns the public key hash of the key pair in a file; `None` if it is missing or invalid.
 pub(super) fn read_key_hash(path: &Path) -> Option<String> {
-    Some(key_hash(&KeyPair::from_pem(&read_optional(path).ok()??).ok()?))
+    // The digest of the last file and its result. A node reads the CA's key several times in each
+    // periodic check, and loading a key takes a multiplication on its curve.
+    static LAST: Mutex<Option<([u8; 32], String)>> = Mutex::new(None);
+
+    let pem = read_optional(path).ok()??;
+    let digest = Sha256::digest(&pem).into();
+    let mut last = LAST.lock();
+    if last.as_ref().is_none_or(|(known, _)| *known != digest) {
+        *last = Some((digest, key_hash(&KeyPair::from_pem(&pem).ok()?)));
+    }
+    last.as_ref().map(|(_, hash)| hash.clone())
 }
 
 /// Loads the CA that signs node certificates, with its private key `ca.key`.

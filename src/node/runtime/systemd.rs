@@ -12,6 +12,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::context::node::NodeContext;
 use kat_core::replica::Replica;
+use kat_core::tasks::next_check;
 use kat_server::log::printable;
 use kat_server::process::notify;
 
@@ -87,7 +88,7 @@ async fn report_readiness_and_status(local: &NodeContext) {
             reported = Some(complaint);
         }
 
-        sleep(STATUS_POLL_INTERVAL).await;
+        next_check(STATUS_POLL_INTERVAL).await;
     }
 }
 

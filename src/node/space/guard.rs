@@ -16,13 +16,13 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use futures::future::join_all;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use super::disk::StoreDisk;
 use super::quota;
 use crate::context::node::NodeContext;
 use kat_core::store::{Caller, Request, Sizes};
-use kat_core::tasks::spawn_blocking;
+use kat_core::tasks::{next_check, spawn_blocking};
 use kat_ops::status::FULL_DISK_HINT;
 use kat_proto::etcdserverpb::alarm_request::AlarmAction;
 use kat_proto::etcdserverpb::{AlarmRequest, AlarmType};
@@ -90,7 +90,7 @@ async fn poll_free_space(mut disk: StoreDisk, local: &NodeContext) {
                 pause = LOW_SPACE_CHECK_INTERVAL;
             }
         }
-        sleep(pause).await;
+        next_check(pause).await;
     }
 }
 
@@ -118,7 +118,7 @@ async fn manage_nospace_alarm(local: &NodeContext) {
     // The store's peak size in bytes since its last defragmentation.
     let mut peak = 0;
     loop {
-        sleep(SPACE_CHECK_INTERVAL).await;
+        next_check(SPACE_CHECK_INTERVAL).await;
         let is_short = local.memory.findings().disk.is_some_and(|disk| disk.is_short);
         let sizes = reader.sizes();
         if freed_space_trips_threshold(sizes) {

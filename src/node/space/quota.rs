@@ -5,11 +5,9 @@
 
 use std::io;
 
-use tokio::time::sleep;
-
 use super::disk::{are_on_one_disk, total_and_free_bytes};
 use crate::context::node::NodeContext;
-use kat_core::tasks::spawn_blocking;
+use kat_core::tasks::{next_check, spawn_blocking};
 use kat_server::config::Spec;
 use kat_server::data_dir::DataDir;
 use kat_server::member::quota::{CHECK_EVERY, fits, of_disk as quota, record, recorded};
@@ -62,7 +60,7 @@ pub(super) async fn maintain_default_quota(local: &NodeContext) {
         {
             reader.set_quota(signed(current));
         }
-        sleep(CHECK_EVERY).await;
+        next_check(CHECK_EVERY).await;
     }
 }
 

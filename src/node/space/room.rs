@@ -2,10 +2,8 @@
 
 use std::time::Duration;
 
-use tokio::time::sleep;
-
 use crate::context::node::NodeContext;
-use kat_core::tasks::spawn_blocking;
+use kat_core::tasks::{next_check, spawn_blocking};
 use kat_server::data_dir::{Need, Room};
 use kat_wire::api::Transport;
 
@@ -32,6 +30,6 @@ pub(crate) async fn monitor_snapshot_space(local: NodeContext, room: Room) {
             let bytes = local.replica.reader().fitting_into(bytes);
             local.memory.update(|findings| findings.snapshot_room_bytes = Some(bytes));
         }
-        sleep(SPACE_CHECK_INTERVAL).await;
+        next_check(SPACE_CHECK_INTERVAL).await;
     }
 }

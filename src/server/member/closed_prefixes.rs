@@ -4,11 +4,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::sleep;
-
 use super::du::{Quota, quotas_overlapping_prefix};
 use super::status::{DiagnosisKind, Health, Notes, Observer};
 use kat_core::store::{Reader, parse_key_text};
+use kat_core::tasks::next_check;
 use kat_proto::units::size;
 use kat_wire::api::Load;
 
@@ -70,7 +69,7 @@ impl Quota {
 async fn log_closed_prefix_changes(reader: Reader, load: Arc<Load>) {
     let mut known: Vec<Quota> = Vec::new();
     loop {
-        sleep(QUOTA_POLL_INTERVAL).await;
+        next_check(QUOTA_POLL_INTERVAL).await;
         // The empty prefix overlaps every quota.
         let closed = Vec::from_iter(
             quotas_overlapping_prefix(&reader, &[]).into_iter().filter(|it| it.closed),

@@ -6,21 +6,25 @@
 //! both when it must.
 
 use std::sync::{LazyLock, Once, OnceLock};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use serde::Serialize;
-use tokio::time::sleep;
 
 use super::status::{DiagnosisKind, Health, Notes, Observer, Part, Sentence};
 use crate::config::MemoryLimit;
 use crate::process::Cgroups;
 use kat_core::budget::{self, used_bytes};
 use kat_core::replica::Replica;
+use kat_core::tasks::next_check;
 use kat_proto::units::size;
 use kat_wire::api::Api;
 
 const MEMORY_CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// How often the limit is read while the process grows by less than `QUIET_GROWTH_BYTES_MAX`.
+/// Reading the files of the cgroups is the largest part of an idle member's work.
+const QUIET_LIMIT_READ_INTERVAL: Duration = Duration::from_secs(10);
+const QUIET_GROWTH_BYTES_MAX: u64 = 1 << 20;
 /// The number of consecutive memory checks without a shortage after which the same warning may be
 /// logged again. Memory use rises and falls with load.
 const CHECKS_BEFORE_WARNING_RESET: u32 = 150;
@@ -112,7 +116,7 @@ pub(super) fn register_memory_status(observer: &Observer, api: &Api, replica: Re
     let name = "kat_memory_used_bytes";
     let help = "Memory of the process, without mapped files.";
     api.add_gauges(move || vec![(name, help, used_bytes().cast_signed())]);
-    observer.add(move |notes| MemoryUsage::measure(&replica).add_to_status(notes));
+    observer.add(move |notes| MemoryUsage::with_used(used_bytes(), &replica).add_to_status(notes));
 }
 
 /// Rereads the memory limit, which can change while a container runs, and logs warnings. Never
@@ -123,8 +127,19 @@ pub(super) async fn run_memory_monitor(replica: Replica) {
     // `quiet` counts the checks without a shortage. After enough of them, the warning in `logged`
     // may be logged again.
     let mut quiet = 0;
+    // When the limit was last read, and the least memory in use since then.
+    let (mut read_at, mut least_used) = (Instant::now(), 0);
     loop {
-        let memory = MemoryUsage::measure(&replica);
+        let used = used_bytes();
+        least_used = used.min(least_used);
+        if used - least_used > QUIET_GROWTH_BYTES_MAX
+            || read_at.elapsed() >= QUIET_LIMIT_READ_INTERVAL
+        {
+            refresh_memory_limit();
+            (read_at, least_used) = (Instant::now(), used);
+        }
+
+        let memory = MemoryUsage::with_used(used, &replica);
         if memory.limit_bytes != known {
             known = memory.limit_bytes;
             let event = "memory_limit";
@@ -147,15 +162,14 @@ pub(super) async fn run_memory_monitor(replica: Replica) {
             None => logged = None,
         }
 
-        sleep(MEMORY_CHECK_INTERVAL).await;
-        refresh_memory_limit();
+        next_check(MEMORY_CHECK_INTERVAL).await;
     }
 }
 
 impl MemoryUsage {
-    fn measure(replica: &Replica) -> MemoryUsage {
+    fn with_used(used_bytes: u64, replica: &Replica) -> MemoryUsage {
         MemoryUsage {
-            used_bytes: used_bytes(),
+            used_bytes,
             limit_bytes: budget::limit(),
             index_bytes: replica.reader().index_bytes(),
         }

@@ -6,9 +6,10 @@
 
 use std::time::Duration;
 
-use tokio::time::{Instant, MissedTickBehavior, interval};
+use tokio::time::Instant;
 
 use kat_core::replica::Replica;
+use kat_core::tasks::next_check;
 use kat_proto::etcdserverpb::{AlarmMember, AlarmType};
 
 /// How often the member's alarms and raft leader are checked.
@@ -42,10 +43,8 @@ enum HealthChange {
 pub async fn watch_health(replica: Replica) {
     let mut monitor = HealthMonitor::default();
     let begin = Instant::now();
-    let mut ticks = interval(HEALTH_CHECK_INTERVAL);
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
-        ticks.tick().await;
+        next_check(HEALTH_CHECK_INTERVAL).await;
         let has_leader = replica.status().leader.is_some();
         let notices =
             monitor.detect_changes(begin.elapsed(), has_leader, replica.reader().alarms());

@@ -7,13 +7,11 @@
 use std::fs;
 use std::time::Duration;
 
-use tokio::time::sleep;
-
 use super::status::WARNING_PERCENT;
 use crate::data_dir::{DataDir, MemberFile};
 use kat_core::engine::{Space, pinned};
 use kat_core::replica::Replica;
-use kat_core::tasks::spawn_blocking;
+use kat_core::tasks::{next_check, spawn_blocking};
 
 /// The minimum quota, in bytes, that is derived from the size of a file system.
 pub const QUOTA_MIN: u64 = 16 << 20;
@@ -89,6 +87,6 @@ pub(crate) async fn fit_quota_to_volume(replica: Replica, data_dir: DataDir) {
             let least = if copies.is_none() { first_bytes + first_bytes / 8 } else { 0 };
             reader.set_quota(quota(copies).max(least).min(default));
         }
-        sleep(CHECK_EVERY).await;
+        next_check(CHECK_EVERY).await;
     }
 }

@@ -70,7 +70,8 @@ impl Cgroups {
     /// unlimited.
     pub(crate) fn memory_limit(&self) -> Option<u64> {
         let limits = self.places.iter().flat_map(|(point, group)| {
-            group.ancestors().flat_map(move |at| read_memory_limits(&point.join(at), at == group))
+            let levels = group.ancestors().map(move |at| (point.join(at), at == group));
+            levels.filter(|(at, _)| at.is_dir()).flat_map(|(at, own)| read_memory_limits(&at, own))
         });
         limits.filter(|bytes| (1..UNLIMITED_MEMORY_THRESHOLD).contains(bytes)).min()
     }

@@ -31,7 +31,7 @@ use super::position::{
 use crate::data_dir::DataDir;
 use crate::errors::Report;
 use kat_core::replica::{Clock as _, Replica, SystemClock};
-use kat_core::tasks::spawn_blocking;
+use kat_core::tasks::{next_check, spawn_blocking};
 use kat_proto::etcdserverpb::Member;
 use kat_proto::ids::{ClusterId, MemberId};
 use kat_upkeep::fence::{ESTABLISHED_AFTER, QuorumClock, Replacement};
@@ -181,7 +181,7 @@ impl Fence {
                 // A slow disk must not look like a lost quorum. The next round mends a failure.
                 drop(spawn_blocking(move || files::mark_established(&data_dir)));
             }
-            sleep(REPLACEMENT_CHECK_INTERVAL).await;
+            next_check(REPLACEMENT_CHECK_INTERVAL).await;
         }
     }
 
@@ -206,7 +206,7 @@ impl Fence {
                 self.keep_serving(&by, replacement);
                 announce_rival(reader, own, witness).await;
             }
-            sleep(REPLACEMENT_CHECK_INTERVAL).await;
+            next_check(REPLACEMENT_CHECK_INTERVAL).await;
         }
     }
 

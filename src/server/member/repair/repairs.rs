@@ -18,7 +18,7 @@ use crate::member::status::{DiagnosisKind, Fix, Health, Notes, Part, Sentence};
 use crate::process::{notify, set_disk_failure_handler};
 use kat_core::replica::repair::Fault;
 use kat_core::store::Reader;
-use kat_core::tasks::spawn_blocking;
+use kat_core::tasks::{next_check, spawn_blocking};
 use kat_proto::etcdserverpb as pb;
 use kat_proto::units::duration;
 use kat_upkeep::WaitReason;
@@ -197,7 +197,7 @@ async fn keep_room(room: Room, reader: Reader) {
     // Growth counts from the store's smallest size since room was last made.
     let mut smallest = reader.stored_bytes();
     for check in 1..=u64::MAX {
-        tokio::time::sleep(GROWTH_CHECK_INTERVAL).await;
+        next_check(GROWTH_CHECK_INTERVAL).await;
         let bytes = reader.stored_bytes();
         smallest = smallest.min(bytes);
         let growth = bytes - smallest;

@@ -5,9 +5,8 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::Notify;
-use tokio::time::timeout;
 
-use kat_core::tasks::spawn_blocking;
+use kat_core::tasks::{next_check, spawn_blocking};
 use kat_wire::api::{CertificateFacts, Gauge, Listener, Tls};
 
 /// How often the files are read for the metrics, which must not wait for a disk.
@@ -50,7 +49,10 @@ impl OwnCertificates {
             if let Ok(Some(first)) = spawn_blocking(move || own.read_first_to_expire()).await {
                 self.set_expiry(first.not_after);
             }
-            timeout(CERTIFICATE_READ_INTERVAL, self.files_added.notified()).await.ok();
+            tokio::select! {
+                () = self.files_added.notified() => {}
+                () = next_check(CERTIFICATE_READ_INTERVAL) => {}
+            }
         }
     }
 

@@ -9,12 +9,11 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use serde::Serialize;
-use tokio::time::sleep;
 
 use super::survey::Notes;
 use crate::data_dir::{DataDir, Kept, KeptFile, MemberFile, size_on_disk};
 use kat_core::store::Reader;
-use kat_core::tasks::spawn_blocking;
+use kat_core::tasks::{next_check, spawn_blocking};
 use kat_proto::units::size;
 use kat_wire::api::Gauge;
 
@@ -71,7 +70,7 @@ impl DiskUsageMonitor {
     pub(super) async fn measure_periodically(self: &Arc<DiskUsageMonitor>, reader: &Reader) {
         loop {
             self.measure(reader).await;
-            sleep(DISK_MEASURE_INTERVAL).await;
+            next_check(DISK_MEASURE_INTERVAL).await;
         }
     }
 

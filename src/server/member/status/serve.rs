@@ -9,7 +9,7 @@ use axum::routing::get;
 use axum::{Json, Router};
 use jiff::Timestamp;
 use serde_json::json;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 use tonic::Status;
 
 use super::asked::PingResponse;
@@ -19,6 +19,7 @@ use super::others::{OWN_STATUS_PATH, RUN_CHECKS_QUERY_STRING};
 use super::own::{self, MemberStatusReport};
 use super::samples;
 use super::survey::redact_keys_and_clients;
+use kat_core::tasks::next_check;
 use kat_wire::api::PUBLIC_STATUS_QUERY;
 
 /// The pause between two probing linearizable reads.
@@ -143,7 +144,7 @@ pub(in crate::member) async fn run_read_probes(observer: Arc<Observer>) {
     let mut last_progress = Instant::now();
     loop {
         let before = observer.replica.status();
-        sleep(READ_PROBE_INTERVAL).await;
+        next_check(READ_PROBE_INTERVAL).await;
         let is_current = checks::probe_linearizable_read(&observer).await;
         let raft = observer.replica.status();
 

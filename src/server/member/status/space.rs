@@ -3,12 +3,11 @@
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::time::sleep;
 
 use super::facts::{LargePrefix, NodeFacts};
 use super::survey::Notes;
 use kat_core::store::{Reader, Sizes, Usage, key_text};
-use kat_core::tasks::spawn_blocking;
+use kat_core::tasks::{next_check, spawn_blocking};
 use kat_proto::etcdserverpb::AlarmType;
 use kat_proto::units::size;
 use kat_wire::api::{Load, TopWriter};
@@ -77,7 +76,7 @@ impl FullStoreUsage {
 
             // The empty prefix asks for the client that writes the most to all keys.
             *self.0.lock() = usage.map(|usage| (usage, load.writer(b"")));
-            sleep(USAGE_CHECK_INTERVAL).await;
+            next_check(USAGE_CHECK_INTERVAL).await;
         }
     }
 

@@ -8,11 +8,12 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::time::{Instant, MissedTickBehavior, interval};
+use tokio::time::Instant;
 
 use super::facts::NodeFacts;
 use super::histogram::{LatencyHistogram, histogram_delta, p99_seconds};
 use kat_core::replica::Replica;
+use kat_core::tasks::next_check;
 
 /// How often the member checks whether it has a raft leader.
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -50,10 +51,8 @@ impl StatusHistory {
     /// Periodically records whether the replica has a raft leader, and its fsync times. Never
     /// returns.
     pub(super) async fn track_leader_and_fsyncs(&self, replica: &Replica) {
-        let mut ticks = interval(LEADER_CHECK_INTERVAL);
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         for look in 0..=u64::MAX {
-            ticks.tick().await;
+            next_check(LEADER_CHECK_INTERVAL).await;
             self.record_has_leader(replica.status().leader.is_some());
             if look.is_multiple_of(CHECKS_PER_SYNC_READING) {
                 self.record_sync_times(replica.counters().log_sync_times());
