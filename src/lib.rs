@@ -45,7 +45,7 @@
 //! # The path of a put
 //!
 //! ```text
-//!  tokio tasks           driver (thread)       writer (thread)      applier (thread)
+//!  a connection's task   driver (thread)       writer (thread)      applier (thread)
 //!  api/grpc/direct.rs:
 //!   decode
 //!  api/services/kv.rs:
@@ -60,7 +60,8 @@
 //! The thread that has work for the driver runs it, usually the writer. The writer also applies
 //! a small batch itself, so a single put changes threads twice (`replica/runtime.rs`). The thread
 //! of the peer connections (`transport/`) runs the driver for incoming raft messages. A client
-//! connection and all its requests stay on one thread (`api/listen/workers.rs`).
+//! connection and all its requests stay on one thread (`api/listen/workers.rs`). Its task serves
+//! the KV calls of one read together, and answers them in one write (`api/listen/http2.rs`).
 //!
 //! A read never enters the log. A linearizable read waits until every write acknowledged before
 //! it is applied (the only member of a cluster need not wait), and reads at that revision.
@@ -100,6 +101,8 @@
 //! | an HTTP route | `wire/api/` (`http/router.rs`, `gateway/routes.rs`), `wire/routes.md` |
 //! | locks and elections | `wire/api/services/contender.rs` |
 //! | a setting of HTTP/2 | `net/http2.rs` |
+//! | how a connection serves its calls | `wire/api/listen/` (`http2.rs`, `requests.rs`) |
+//! | when an idle member wakes | `core/replica/ticks.rs`, `core/tasks.rs` |
 //! | how certificates are verified | `net/tls/` (`verifier.rs`, `chain.rs`) |
 //! | a row on disk | `core/store/schema.rs`, `core/consensus/rows.rs` |
 //! | large values, and reads from a slow disk | `core/store/rows/`, `core/engine/prefetch.rs` |
