@@ -21,6 +21,7 @@ use std::time::Duration;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use tokio::sync::futures::Notified;
 use tokio::sync::{Notify, oneshot};
+use tokio::task::yield_now;
 
 use super::change_check::MembershipPrecondition;
 use super::failure::Unavailable;
@@ -172,9 +173,25 @@ struct InboxState {
     has_ended: bool,
 }
 
+/// How often a thread polls its sockets for further proposals before it wakes the driver.
+const DELAYED_WAKE_YIELDS_MAX: usize = 3;
+
 /// A guard that lets this thread queue proposals without waking the driver, so that they share one
 /// batch. Dropping the guard wakes the driver.
 pub(super) struct DelayedWakeGuard(Inbox, ThreadId);
+
+impl DelayedWakeGuard {
+    /// Lets the other tasks of this thread run while they add proposals, and then wakes the driver.
+    pub(super) async fn wake_after_other_tasks(self) {
+        for _ in 0..DELAYED_WAKE_YIELDS_MAX {
+            let before = self.0.lock().proposal_bytes;
+            yield_now().await;
+            if self.0.lock().proposal_bytes <= before {
+                return;
+            }
+        }
+    }
+}
 
 impl Drop for DelayedWakeGuard {
     fn drop(&mut self) {

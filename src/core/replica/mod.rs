@@ -114,6 +114,7 @@ pub use self::open::{
 };
 pub use self::options::Options;
 pub use self::peers::{NoPeers, Peers};
+pub use self::proposals::propose::PendingOutcome;
 pub use self::received::{ReceivedSnapshot, RestoredStore};
 pub use self::replica::Replica;
 pub use self::runtime::start_with_limits;

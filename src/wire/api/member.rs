@@ -16,14 +16,17 @@ use crate::api::status;
 use crate::api::tokens::jwt::{self, TokenContent};
 use crate::net::tls::Tls;
 use crate::transport::Transport;
-use futures::future::BoxFuture;
-use kat_core::replica::{self, Failure, Replica, Ticket, Unavailable, WatchOptions, WatchOwner};
+use futures::future::{BoxFuture, Either};
+use kat_core::replica::{
+    self, Failure, Outcome, PendingOutcome, Replica, Ticket, Unavailable, WatchOptions, WatchOwner,
+};
 use kat_core::store::{Caller, Reader, Rejection, Reply, Request};
 use kat_core::tasks::boxed;
 use kat_proto::etcdserverpb as pb;
 use kat_proto::etcdserverpb::alarm_request::AlarmAction;
 use kat_proto::ids::{MemberId, Term};
 use parking_lot::Mutex;
+use tokio::task::JoinHandle;
 use tonic::Status;
 
 /// The bytes by which a gRPC message may exceed the largest proposal.
@@ -345,14 +348,25 @@ impl Member {
     }
 
     /// Proposes a client's request, and waits until it is applied. `share` is the memory reserved
-    /// for the response. It is held until the request is applied, even if the client disconnects,
-    /// because the response uses memory until then.
+    /// for the response.
     pub(crate) async fn propose_with_reservation(
         &self,
         credentials: &Credentials,
         request: Request,
         share: &mut Option<BudgetShare>,
     ) -> Result<Reply, Status> {
+        self.submit(credentials, request, share).await?.applied(self, share).await
+    }
+
+    /// Checks a client's request, and hands it to raft: the first half of
+    /// [`Member::propose_with_reservation`]. The write takes `share` until it is applied, even if
+    /// the client disconnects, because the response uses memory until then.
+    pub(crate) async fn submit(
+        &self,
+        credentials: &Credentials,
+        request: Request,
+        share: &mut Option<BudgetShare>,
+    ) -> Result<SubmittedWrite, Status> {
         // The permissions come first, so that a refused write takes no turn of the scheduler.
         let caller = self.authorize_proposal(credentials, &request).await?;
 
@@ -365,17 +379,12 @@ impl Member {
         }
 
         let outcome = self.replica.propose_in_turn(&caller, request, turn);
-        if share.is_none() {
-            return outcome.await.map_err(|failure| self.failure_status(failure, &begin));
-        }
-
-        // A task of its own holds the reservation, because this future is dropped if the client
-        // disconnects.
-        let held = share.take();
-        let done = tokio::spawn(async move { (outcome.await, held) }).await;
-        let (reply, held) = done.map_err(|error| Status::internal(error.to_string()))?;
-        *share = held;
-        reply.map_err(|failure| self.failure_status(failure, &begin))
+        let outcome = match share.take() {
+            None => Either::Left(outcome),
+            // A task of its own holds the reservation, because the caller may be dropped.
+            Some(share) => Either::Right(tokio::spawn(async move { (outcome.await, share) })),
+        };
+        Ok(SubmittedWrite { outcome, begin })
     }
 
     /// Converts the failure of a proposal that started at `begin` to a gRPC status. For a timeout,
@@ -492,6 +501,32 @@ impl ProposalStart {
     pub(crate) fn capture(member: &Member) -> ProposalStart {
         let replica::Status { leader, term, .. } = member.replica.status();
         ProposalStart { time: Instant::now(), leader, term }
+    }
+}
+
+/// A client's write that was handed to raft.
+pub(crate) struct SubmittedWrite {
+    outcome: Either<PendingOutcome, JoinHandle<(Outcome, BudgetShare)>>,
+    begin: ProposalStart,
+}
+
+impl SubmittedWrite {
+    /// Waits until the write is applied, and returns the response's reservation to `share`.
+    pub(crate) async fn applied(
+        &mut self,
+        member: &Member,
+        share: &mut Option<BudgetShare>,
+    ) -> Result<Reply, Status> {
+        let outcome = match &mut self.outcome {
+            Either::Left(outcome) => outcome.await,
+            Either::Right(task) => {
+                let (outcome, held) =
+                    task.await.map_err(|why| Status::internal(why.to_string()))?;
+                *share = Some(held);
+                outcome
+            }
+        };
+        outcome.map_err(|failure| member.failure_status(failure, &self.begin))
     }
 }
 

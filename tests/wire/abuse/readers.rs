@@ -373,6 +373,51 @@ fn small_unread_answers_are_bounded() {
     });
 }
 
+/// If the burst took all memory for large responses, the other client would have to wait until the
+/// member cancels some of them.
+#[test]
+fn a_burst_of_unread_large_gets_leaves_memory_for_other_clients() {
+    const CALLS: usize = 300;
+    block_on(async {
+        let server = Server::kat();
+        fill(&server, 1, 1_000_000).await;
+        let get = pb::RangeRequest { key: "k00000000".into(), ..Default::default() };
+        let address = server.endpoint().trim_start_matches("http://").to_owned();
+        let is_deaf = Arc::new(AtomicBool::new(false));
+        let stream = TcpStream::connect(address).await.unwrap();
+        let mut builder = h2::client::Builder::new();
+        builder.initial_window_size(1 << 30).initial_connection_window_size(1 << 30);
+        let handshake = builder.handshake(Deaf { stream, is_deaf: Arc::clone(&is_deaf) });
+        let (mut send, connection) = handshake.await.unwrap();
+        let _connection = tokio::spawn(connection);
+        let mut call = || {
+            let (response, mut body) =
+                send.send_request(head("/etcdserverpb.KV/Range"), false).unwrap();
+            body.send_data(framed(&get), true).unwrap();
+            response
+        };
+        call().await.unwrap();
+
+        is_deaf.store(true, Relaxed);
+        let mut unread: Vec<_> = (0..CALLS).map(|_| call()).collect();
+        let mut other = KvClient::new(channel(&server).await);
+        for _ in 0..10 {
+            other.range(get.clone()).await.unwrap();
+        }
+
+        // The further call wakes the connection.
+        is_deaf.store(false, Relaxed);
+        unread.push(call());
+        let statuses = unread.into_iter().map(async |response| {
+            let mut body = response.await.unwrap().into_body();
+            while body.data().await.transpose().unwrap().is_some() {}
+            body.trailers().await.unwrap().unwrap()["grpc-status"].clone()
+        });
+        let statuses = timeout(TIMEOUT, join_all(statuses)).await.expect("they are answered");
+        assert!(statuses.iter().all(|status| status == "0"));
+    });
+}
+
 #[test]
 fn thousands_of_gets_at_once_are_all_answered() {
     const CALLS: usize = 10_000;

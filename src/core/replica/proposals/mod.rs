@@ -8,5 +8,5 @@ pub(super) mod admission;
 pub(super) mod batches;
 pub(super) mod forwarded;
 pub(super) mod pending;
-mod propose;
+pub(super) mod propose;
 mod round_trips;

@@ -1,11 +1,12 @@
 //! Proposes a command, and waits for its outcome.
 
+use std::pin::Pin;
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use prost::Message;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
-use tokio::task::yield_now;
 
 use crate::replica::failure::{Failure, Outcome, Unavailable};
 use crate::replica::fair::{Meter, Ticket};
@@ -14,6 +15,12 @@ use crate::replica::replica::Replica;
 use crate::store::{Caller, Request};
 use crate::tasks::boxed;
 use kat_proto::ids::MemberId;
+
+/// The future of a proposal's outcome. Dropping it does not withdraw a proposal that raft has.
+pub struct PendingOutcome {
+    submitted: Result<oneshot::Receiver<Outcome>, Failure>,
+    _meter: Meter,
+}
 
 impl Replica {
     /// Records the round-trip time of a probe to another member; `None` if the probe has failed.
@@ -139,25 +146,28 @@ impl Replica {
         caller: &Caller,
         request: Request,
         ticket: Option<Ticket>,
-    ) -> impl Future<Output = Outcome> + use<> {
+    ) -> PendingOutcome {
         let shared = self.shared_state();
         if let Ok(runtime) = Handle::try_current()
             && let Some(delay) = shared.inbox.delay_proposal_wakeup()
         {
             // The proposals that have arrived on this thread share one wake-up and one entry. That
             // needs a task, because this future may belong to a client that has stopped reading.
-            runtime.spawn(boxed(async move {
-                yield_now().await;
-                drop(delay);
-            }));
+            runtime.spawn(boxed(delay.wake_after_other_tasks()));
         }
 
         let meter = Meter::of_call();
         let submitted = self.submit_with_ticket(caller, request, ticket, Some(meter.clone()));
-        async move {
-            let _meter = meter;
-            // The waiter is dropped if the member crashes.
-            submitted?.await.unwrap_or_else(|_| Err(Unavailable::Stopped.into()))
-        }
+        PendingOutcome { submitted, _meter: meter }
+    }
+}
+
+impl Future for PendingOutcome {
+    type Output = Outcome;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Outcome> {
+        let waiter = self.submitted.as_mut().map_err(|failure| failure.clone())?;
+        // The waiter is dropped if the member crashes.
+        Pin::new(waiter).poll(cx).map(|sent| sent.unwrap_or(Err(Unavailable::Stopped.into())))
     }
 }

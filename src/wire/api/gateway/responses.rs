@@ -89,7 +89,8 @@ impl JsonResponses {
         *request.uri_mut() = method.path.clone().into();
         *request.headers_mut() = headers;
 
-        let (parts, body) = dispatcher.respond(request).await.into_response().into_parts();
+        let answer = dispatcher.start(request).await.finish().await;
+        let (parts, body) = answer.into_response().into_parts();
         // A call that fails before its first message has its status in the headers.
         check_grpc_status(&parts.headers)?;
 

@@ -18,7 +18,7 @@ use crate::api::client::{
     ClientAccess, ClientInfo, ClientKind, ConnectionNumber, PlaintextCallMarker, VerifiedUser,
 };
 use crate::api::grpc::byte_counter::ByteCounter;
-use crate::api::grpc::direct::{ConnectionCounters, DirectCall};
+use crate::api::grpc::direct::{ConnectionCounters, DirectCall, Progress};
 use crate::api::grpc::inbound::InboundBody;
 use crate::api::grpc::limited;
 use crate::api::grpc::metadata::{self, Metadata};
@@ -31,6 +31,7 @@ use crate::api::grpc::stream::{
 };
 use crate::api::grpc::trailers::GRPC_STATUS_HEADER;
 use crate::api::load::tally::{CallTally, ConnectionAccount, SharedTally};
+use crate::api::member::SubmittedWrite;
 use crate::api::memory::budget;
 use crate::api::memory::chunks::{GRPC_PREFIX_BYTES, compress_grpc_message};
 use crate::api::memory::intake::StreamMemory;
@@ -70,6 +71,53 @@ struct ClientVersionCounters {
 /// The response to a call.
 pub(crate) type GrpcResponse = http::Response<Body>;
 
+/// A call that is answered, or that waits for the commit of its write.
+pub(crate) enum StartedCall<'a> {
+    Answered(Answer),
+    Waiting(Box<WaitingCall<'a>>),
+}
+
+/// All that a put or a txn keeps while it waits for its commit (`direct.rs`).
+pub(crate) struct WaitingCall<'a> {
+    dispatcher: &'a Dispatcher,
+    open: CallMetricsGuard,
+    timeout: Option<Duration>,
+    call: DirectCall<'a>,
+    write: SubmittedWrite,
+}
+
+impl<T: Into<Answer>> From<T> for StartedCall<'_> {
+    fn from(answer: T) -> Self {
+        StartedCall::Answered(answer.into())
+    }
+}
+
+impl StartedCall<'_> {
+    /// Waits for the call's answer.
+    pub(crate) async fn finish(self) -> Answer {
+        let mut waiting = match self {
+            StartedCall::Answered(answer) => return answer,
+            StartedCall::Waiting(waiting) => waiting,
+        };
+        let WaitingCall { dispatcher, timeout, call, write, .. } = &mut *waiting;
+        let (dispatcher, began) = (*dispatcher, call.start.began);
+        let answer = before_deadline(began, *timeout, pin!(call.finish(write))).await;
+        dispatcher.end_unary_call(waiting.open, answer, began)
+    }
+}
+
+/// Awaits a step of a call that `began` earlier. Returns `None` if its `timeout` expires first.
+async fn before_deadline<F: Future>(
+    began: Instant,
+    timeout: Option<Duration>,
+    work: Pin<&mut F>,
+) -> Option<F::Output> {
+    match timeout.and_then(|timeout| began.checked_add(timeout)) {
+        None => Some(work.await),
+        Some(deadline) => tokio::time::timeout_at(deadline.into(), work).await.ok(),
+    }
+}
+
 impl Dispatcher {
     /// Creates the dispatcher of one connection. Its streams end when `stop` is cancelled.
     pub(crate) fn new(
@@ -84,10 +132,10 @@ impl Dispatcher {
     }
 
     /// Checks a gRPC call's headers, counts the call in the metrics, and passes it to its service.
-    pub(crate) async fn respond(&self, request: Box<http::Request<InboundBody>>) -> Answer {
+    pub(crate) async fn start(&self, request: Box<http::Request<InboundBody>>) -> StartedCall<'_> {
         let (open, options) = match self.open_call(&request) {
             Ok(opened) => opened,
-            Err(refusal) => return refusal,
+            Err(refusal) => return refusal.into(),
         };
 
         // The other steps are boxed, so that a direct call does not carry their state.
@@ -98,14 +146,23 @@ impl Dispatcher {
             return status.into();
         }
         let Some(method) = options.direct else {
-            return boxed(self.serve_with_tonic(open, request, options)).await;
+            return boxed(self.serve_with_tonic(open, request, options)).await.into();
         };
 
         let connection = ConnectionCounters { unsent: &self.unsent, account: &self.account };
         let budget = self.uses_response_budget().then_some(&self.services.member.budget);
         let mut call = DirectCall::new(&self.services, &self.client, connection, budget, request);
-        let began = call.start.began;
-        self.run_unary_call(open, pin!(call.serve(method)), began, options.timeout).await
+        let (began, timeout) = (call.start.began, options.timeout);
+        let progress = before_deadline(began, timeout, pin!(call.begin(method))).await;
+        let answer = match progress {
+            Some(Progress::Submitted(write)) => {
+                let waiting = WaitingCall { dispatcher: self, open, timeout, call, write };
+                return StartedCall::Waiting(Box::new(waiting));
+            }
+            Some(Progress::Answered(answer)) => Some(answer),
+            None => None,
+        };
+        self.end_unary_call(open, answer, began).into()
     }
 
     /// Finds the method of a call, begins to count the call, and checks its headers.
@@ -203,7 +260,8 @@ impl Dispatcher {
             let response = self.services.call_tonic_handler(method, request).await;
             self.services.collect_unary_response(response, &self.unsent, &tally).await.into()
         };
-        let response = self.run_unary_call(open, pin!(work), start.began, options.timeout).await;
+        let answer = before_deadline(start.began, options.timeout, pin!(work)).await;
+        let response = self.end_unary_call(open, answer, start.began);
 
         // A successful call is already recorded, with the size of its response.
         tally.with_locked(|tally| {
@@ -301,20 +359,15 @@ impl Dispatcher {
         Ok(())
     }
 
-    /// Runs `work` within the client's timeout, and records the call's outcome in the metrics.
-    async fn run_unary_call(
+    /// Counts the end of a unary call, which has no `answer` if its deadline has passed.
+    fn end_unary_call(
         &self,
         open: CallMetricsGuard,
-        work: Pin<&mut impl Future<Output = Answer>>,
+        answer: Option<Answer>,
         began: Instant,
-        timeout: Option<Duration>,
     ) -> Answer {
-        let answer = match timeout {
-            None => work.await,
-            Some(timeout) => match tokio::time::timeout(timeout, work).await {
-                Ok(answer) => answer,
-                Err(_elapsed) => return open.end_with_error(status::DEADLINE_EXCEEDED).into(),
-            },
+        let Some(answer) = answer else {
+            return open.end_with_error(status::DEADLINE_EXCEEDED).into();
         };
 
         // The metrics count the code that the client gets, so the status is translated first.

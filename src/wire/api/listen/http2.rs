@@ -200,7 +200,6 @@ impl Liveness<'_> {
 #[cfg(test)]
 mod tests {
     use std::future::ready;
-    use std::pin::Pin;
     use std::sync::atomic::AtomicUsize;
 
     use bytes::Bytes;
@@ -239,10 +238,9 @@ mod tests {
     ) -> (DuplexStream, JoinHandle<Closed>) {
         let (client, io) = tokio::io::duplex(1 << 20);
         let start = move |(_request, reply): Stream| {
-            let (mut reply, mut work) = (Reply(reply), work());
+            let (mut reply, work) = (Reply(reply), work());
             Some(async move {
-                let done = poll_fn(|cx| reply.poll_unless_cancelled(cx, Pin::new(&mut work)));
-                if done.await.is_some() {
+                if reply.unless_cancelled(work).await.is_some() {
                     reply.send_message(UnsentChunk::default()).unwrap();
                 }
             })

@@ -19,16 +19,15 @@ use crate::api::grpc::trailers::success_trailers;
 pub(super) struct Reply(pub(super) SendResponse<UnsentChunk>);
 
 impl Reply {
-    /// Polls `work`, which makes the response. Returns `None` if the stream has ended first.
-    pub(super) fn poll_unless_cancelled<F: Future>(
+    /// Awaits `work`, which makes the response. Returns `None` if the stream has ended first.
+    pub(super) fn unless_cancelled<F: Future + Unpin>(
         &mut self,
-        cx: &mut Context<'_>,
-        work: Pin<&mut F>,
-    ) -> Poll<Option<F::Output>> {
-        match work.poll(cx) {
+        mut work: F,
+    ) -> impl Future<Output = Option<F::Output>> {
+        poll_fn(move |cx| match Pin::new(&mut work).poll(cx) {
             Poll::Ready(response) => Poll::Ready(Some(response)),
             Poll::Pending => self.0.poll_reset(cx).map(|_reason| None),
-        }
+        })
     }
 
     /// Queues the whole response of a successful gRPC call with one message.

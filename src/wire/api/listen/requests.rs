@@ -1,10 +1,10 @@
 //! [`Requests`]: hands the requests of a client's connection to the gRPC dispatcher or to the HTTP
 //! routes, once the member is ready, has memory for them, and the client reads its responses.
 
-use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::Arc;
 
+use futures::FutureExt as _;
 use http::header::{CONTENT_TYPE, HeaderValue};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
@@ -13,7 +13,7 @@ use crate::api::client::ClientInfo;
 use crate::api::gateway::Gateway;
 use crate::api::grpc::byte_counter::ByteCounter;
 use crate::api::grpc::counted_body::{CountedBody, UnsentChunk, track_unsent_bytes};
-use crate::api::grpc::dispatch::Dispatcher;
+use crate::api::grpc::dispatch::{Dispatcher, StartedCall};
 use crate::api::grpc::inbound::InboundBody;
 use crate::api::grpc::metadata::drop_unused_headers;
 use crate::api::grpc::response::{Answer, Body};
@@ -134,10 +134,10 @@ impl Requests {
     async fn serve_stream(&self, request: Request, mut reply: Reply) {
         let is_call = self.is_grpc_call(&request);
         let mut open = None;
-        let answer = {
-            let mut answering = pin!(self.answer(request, is_call, &mut open));
-            poll_fn(|cx| reply.poll_unless_cancelled(cx, answering.as_mut())).await
-        };
+        // Boxed, so that a write does not keep this large future while it waits for its commit.
+        let starting = Box::pin(self.start(request, is_call, &mut open));
+        let Some(started) = reply.unless_cancelled(starting).await else { return };
+        let answer = reply.unless_cancelled(pin!(started.finish())).await;
 
         match answer {
             None => {}
@@ -148,7 +148,10 @@ impl Requests {
                 reply.send_message(UnsentChunk::of_whole_response(&self.unsent, message)).ok();
             }
             Some(answer) => {
-                if let Some(rest) = reply.send_head(self.track_response(answer, is_call, open)) {
+                let response = self.track_response(answer, is_call, open);
+                let Some(mut rest) = reply.send_head(response).map(boxed) else { return };
+                // The first chunks count as unsent before the connection starts its next call.
+                if (&mut rest).now_or_never().is_none() {
                     spawn_for_connection(rest);
                 }
             }
@@ -158,17 +161,17 @@ impl Requests {
     /// Responds to a request of HTTP/1.
     pub(super) async fn respond(&self, request: Request) -> Response {
         let mut open = None;
-        let answer = self.answer(request, false, &mut open).await;
+        let answer = self.start(request, false, &mut open).await.finish().await;
         self.track_response(answer, false, open)
     }
 
-    /// Makes the answer to a request, and sets the guard `open` that counts the request as open.
-    async fn answer(
+    /// Starts to serve a request, and sets the guard `open` that counts the request as open.
+    async fn start(
         &self,
         mut request: Request,
         is_call: bool,
         open: &mut Option<OpenRequest>,
-    ) -> Answer {
+    ) -> StartedCall<'_> {
         if let Some(slot) = &self.slot {
             // The rare waits are boxed, so that the usual call does not carry their state.
             let is_admitted =
@@ -178,7 +181,7 @@ impl Requests {
             // memory can still be evicted.
             *open = Some(OpenRequest::new(&slot.usage));
             if !is_admitted {
-                return refuse_for_memory(is_call);
+                return refuse_for_memory(is_call).into();
             }
         }
 
@@ -212,9 +215,9 @@ impl Requests {
         drop(waiting);
 
         if is_call {
-            self.dispatcher.respond(request).await
+            self.dispatcher.start(request).await
         } else {
-            boxed(self.answer_with_routes(request)).await
+            boxed(self.answer_with_routes(request)).await.into()
         }
     }
 

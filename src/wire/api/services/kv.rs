@@ -6,7 +6,8 @@
 //! disk, run on a separate thread.
 //!
 //! Each method has one function here, for the calls that are served directly (`grpc/direct.rs`), by
-//! tonic (`kv_tonic.rs`), and for locks and elections.
+//! tonic (`kv_tonic.rs`), and for locks and elections. Put and Txn also offer their halves before
+//! and after the commit, so that a direct call keeps little memory while it waits.
 
 use std::sync::Arc;
 
@@ -15,14 +16,14 @@ use tonic::Status;
 
 use crate::api::client::Credentials;
 use crate::api::load::subject::CallLoadLabel;
-use crate::api::member::{Member, expect_reply};
+use crate::api::member::{Member, SubmittedWrite, expect_reply};
 use crate::api::memory::budget::{ResponseEncoding, large_response_bytes_min};
 use crate::api::services::agent_keys::{ProtectedPrefixes, join_deletions};
 use crate::api::services::kv_call::KvCall;
 use crate::api::services::long_read::run_long_read;
 use crate::api::services::validate;
 use crate::api::status;
-use kat_core::store::{Caller, Cost, Estimate, Operation, RangeRows, Reader, Request};
+use kat_core::store::{self, Caller, Cost, Estimate, Operation, RangeRows, Reader, Request};
 use kat_proto::etcdserverpb as pb;
 use kat_proto::etcdserverpb::request_op::Request as Op;
 use kat_proto::etcdserverpb::response_op::Response as Reply;
@@ -35,6 +36,23 @@ pub(crate) struct KvService {
 /// A range response, and optionally the rows that are read from the store while it is sent. If
 /// there are rows, the response itself has no keys.
 pub(crate) type RangeResult = (pb::RangeResponse, Option<Box<RangeRows>>);
+
+/// A txn that has passed its checks.
+pub(crate) enum StartedTxn {
+    /// The txn only reads, and is answered.
+    Read(pb::TxnResponse),
+    Submitted(SubmittedWrite, TxnEnding),
+}
+
+/// What is needed to make the response of a txn from the store's reply.
+pub(crate) struct TxnEnding {
+    /// The client's txn, if its deletions had to be split.
+    original: Option<Box<pb::TxnRequest>>,
+    protected: ProtectedPrefixes,
+    writes: bool,
+    /// The label under which the load counts if the comparisons fail.
+    failure: CallLoadLabel,
+}
 
 /// Whether a read is so cheap that running it inline is faster than using another thread.
 fn is_cheap_read(Cost { looks, reads, read_bytes, held, held_bytes, .. }: Cost) -> bool {
@@ -134,6 +152,16 @@ impl KvService {
         call: &mut KvCall<'_>,
         request: pb::PutRequest,
     ) -> Result<pb::PutResponse, Status> {
+        let mut write = self.start_put(call, request).await?;
+        Ok(self.put_response(write.applied(&self.member, &mut call.share).await?))
+    }
+
+    /// Checks a Put request, and hands it to raft.
+    pub(crate) async fn start_put(
+        &self,
+        call: &mut KvCall<'_>,
+        request: pb::PutRequest,
+    ) -> Result<SubmittedWrite, Status> {
         let member = &*self.member;
         call.set_load_label(CallLoadLabel::new("put", &request.key, &[]));
         validate::check_put(&request)?;
@@ -148,13 +176,15 @@ impl KvService {
         // A put that exceeds the quota never enters the log; the check proposes an alarm instead.
         let request = Request::Put(request);
         member.check_storage_quota(call.credentials, &request).await?;
-        let reply =
-            member.propose_with_reservation(call.credentials, request, &mut call.share).await?;
+        member.submit(call.credentials, request, &mut call.share).await
+    }
 
+    /// Makes the response of a put that was applied.
+    pub(crate) fn put_response(&self, reply: store::Reply) -> pb::PutResponse {
         // The store's reply is the same on all members, so its header has only the revision.
         let mut reply = expect_reply!(reply, Put);
-        member.fill_header(&mut reply.header);
-        Ok(reply)
+        self.member.fill_header(&mut reply.header);
+        reply
     }
 
     /// Serves a DeleteRange request.
@@ -177,7 +207,7 @@ impl KvService {
         let reply =
             member.propose_with_reservation(call.credentials, request, &mut call.share).await?;
         let mut reply = match reply {
-            kat_core::store::Reply::Txn(parts) => join_deletions(parts.responses),
+            store::Reply::Txn(parts) => join_deletions(parts.responses),
             reply => expect_reply!(reply, DeleteRange),
         };
 
@@ -185,12 +215,27 @@ impl KvService {
         Ok(reply)
     }
 
-    /// Serves a Txn request. A read-only txn normally bypasses the raft log.
+    /// Serves a Txn request.
     pub(crate) async fn txn(
         &self,
         call: &mut KvCall<'_>,
-        mut request: pb::TxnRequest,
+        request: pb::TxnRequest,
     ) -> Result<pb::TxnResponse, Status> {
+        match self.start_txn(call, request).await? {
+            StartedTxn::Read(response) => Ok(response),
+            StartedTxn::Submitted(mut write, ending) => {
+                let reply = write.applied(&self.member, &mut call.share).await?;
+                self.txn_response(ending, expect_reply!(reply, Txn), |it| call.set_load_label(it))
+            }
+        }
+    }
+
+    /// Checks a Txn request, and hands it to raft. A read-only txn normally bypasses the raft log.
+    pub(crate) async fn start_txn(
+        &self,
+        call: &mut KvCall<'_>,
+        mut request: pb::TxnRequest,
+    ) -> Result<StartedTxn, Status> {
         clear_negative_revisions(&mut request);
         let member = &*self.member;
 
@@ -200,32 +245,40 @@ impl KvService {
         call.set_load_label(success);
         validate::check_txn(&request, member.options.txn_ops_max)?;
 
-        let mut reply = if self.can_bypass_raft_log(estimate) {
-            Box::pin(self.serve_read_only_txn(call, request, estimate)).await?
-        } else {
-            // `original` is the client's txn, if its deletions had to be split.
-            let protected = self.protected_from(call);
-            let mut original = None;
-            if protected.check_txn(&request)? {
-                let split = protected.split_txn(&request);
-                original = Some(Box::new(std::mem::replace(&mut request, split)));
-            }
+        let protected = self.protected_from(call);
+        let mut ending = TxnEnding { original: None, protected, writes: estimate.writes, failure };
+        if self.can_bypass_raft_log(estimate) {
+            let reply = Box::pin(self.serve_read_only_txn(call, request, estimate)).await?;
+            let response = self.txn_response(ending, reply, |it| call.set_load_label(it));
+            return response.map(StartedTxn::Read);
+        }
 
-            call.reserve_memory(member, Operation::Txn(&request), estimate).await?;
-            let request = Request::Txn(request);
-            member.check_storage_quota(call.credentials, &request).await?;
-            let reply =
-                member.propose_with_reservation(call.credentials, request, &mut call.share).await?;
-            let mut reply = expect_reply!(reply, Txn);
-            if let Some(original) = original {
-                protected.join_responses(&original, &mut reply);
-            }
-            reply
-        };
+        if protected.check_txn(&request)? {
+            let split = protected.split_txn(&request);
+            ending.original = Some(Box::new(std::mem::replace(&mut request, split)));
+        }
+        call.reserve_memory(member, Operation::Txn(&request), estimate).await?;
+        let request = Request::Txn(request);
+        member.check_storage_quota(call.credentials, &request).await?;
+        let write = member.submit(call.credentials, request, &mut call.share).await?;
+        Ok(StartedTxn::Submitted(write, ending))
+    }
+
+    /// Makes the response of a txn that has run. `relabel` changes the label of the call's load.
+    pub(crate) fn txn_response(
+        &self,
+        TxnEnding { original, protected, writes, failure }: TxnEnding,
+        mut reply: pb::TxnResponse,
+        relabel: impl FnOnce(CallLoadLabel),
+    ) -> Result<pb::TxnResponse, Status> {
+        let member = &*self.member;
+        if let Some(original) = original {
+            protected.join_responses(&original, &mut reply);
+        }
 
         // Writes that were under way can make the response much larger than its estimate.
         if member.pool.is_some()
-            && estimate.writes
+            && writes
             && member.exceeded_request_memory_limit(reply.encoded_len()).is_some()
         {
             return Err(Status::resource_exhausted(
@@ -235,7 +288,7 @@ impl KvService {
         }
 
         if !reply.succeeded {
-            call.set_load_label(failure);
+            relabel(failure);
         }
         member.fill_header(&mut reply.header);
         Ok(reply)
