@@ -51,9 +51,9 @@ pub struct Outbox {
 const UNWRITTEN_LOG_BYTES_MAX: usize = 64 << 20;
 /// The ticks after which an unanswered proposal may count as lost and free its admission permit.
 const PROPOSAL_LOST_AFTER_TICKS: u32 = 3;
-/// The least election timeout with which an only member defers its ticks. A shorter one allows
-/// leases that would not survive a pause of the process that is mistaken for sleep.
-const SLEEPER_ELECTION_TIMEOUT_MIN: Duration = Duration::from_secs(1);
+/// An only member does not defer its ticks if a lease ends within this time. A pause of the process
+/// that begins during the sleep is noticed late, and that lease may not have the time to spare.
+const LEASE_END_SOON: Duration = Duration::from_secs(5);
 /// How long a stopping member waits for its pending proposals and for a leadership transfer.
 const STOP_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -137,8 +137,9 @@ impl Driver {
     /// deferred (`ticks.rs`).
     pub fn begin_sleep(&mut self, now: Duration) -> Duration {
         // The watchdog measures the steps of a long entry in ticks.
-        let is_applying = self.shared.progress.backlog_bytes() > 0;
-        let end = if is_applying { self.ticks.next() } else { self.next_deadline() };
+        let needs_ticks = self.shared.progress.backlog_bytes() > 0
+            || self.shared.lessor.has_expiry_within(now, LEASE_END_SOON);
+        let end = if needs_ticks { self.ticks.next() } else { self.next_deadline() };
         self.ticks.sleep_until(end);
         self.shared.lessor.on_sleep(end);
         end.saturating_sub(now)
@@ -155,9 +156,6 @@ impl Driver {
         if self.stop_by.is_some() {
             next_tick
         } else if self.core.is_only_member() && self.shared.lessor.leads() {
-            if self.shared.timings.election_timeout() < SLEEPER_ELECTION_TIMEOUT_MIN {
-                return next_tick;
-            }
             self.next_expiry.max(next_tick)
         } else {
             self.ticks.after_deferring(self.core.idle_ticks())

@@ -270,6 +270,12 @@ impl Lessor {
         inner.expired_leases(now, max)
     }
 
+    /// Whether this member leads, and a lease expires within `span` unless it is renewed.
+    pub(in crate::replica) fn has_expiry_within(&self, now: Duration, span: Duration) -> bool {
+        let (inner, now) = self.lock_with_lease_time(now);
+        inner.leads && !inner.expired_leases(now + span, 1).is_empty()
+    }
+
     /// Returns at most `max` expired leases for revocation, short TTLs first. A returned lease is
     /// skipped for the next three seconds.
     pub fn take_expired(&self, now: Duration, max: usize) -> Vec<LeaseId> {

@@ -94,13 +94,14 @@ fn an_only_member_wakes_for_each_tick_while_it_applies_an_entry() {
 fn leases_age_while_an_only_member_sleeps_but_not_while_it_is_paused() {
     let mut member = Stepped::only_member();
     let replica = member.replica();
-    drop(submit(&replica, Request::LeaseGrant(pb::LeaseGrantRequest { ttl: 5, id: 1 })));
+    drop(submit(&replica, Request::LeaseGrant(pb::LeaseGrantRequest { ttl: 15, id: 1 })));
     member.work(Vec::new());
     member.begin_sleep();
     member.clock.push(Duration::from_secs(3600));
     member.work(Vec::new());
 
-    let wake_ups = (1..100).find(|_| {
+    let resumed = member.clock.now();
+    let wake_ups = (1..200).find(|_| {
         // The thread wakes late, and a client's call is the first to read the clock.
         let time = member.begin_sleep() + Duration::from_millis(30);
         member.clock.push(time);
@@ -108,7 +109,10 @@ fn leases_age_while_an_only_member_sleeps_but_not_while_it_is_paused() {
         member.work(Vec::new());
         replica.lease_count() == 0
     });
-    assert!(wake_ups.is_some_and(|count| (8..=11).contains(&count)), "{wake_ups:?}");
+    // The member wakes twice a second, and for each tick in the lease's last five seconds.
+    assert!(wake_ups.is_some_and(|count| (60..=80).contains(&count)), "{wake_ups:?}");
+    let aged = member.clock.now() - resumed;
+    assert!((14..16).contains(&aged.as_secs()), "{aged:?}");
 }
 
 #[tokio::test]
