@@ -48,13 +48,15 @@ fn provider() -> Arc<CryptoProvider> {
 /// Returns the settings of a server with the files of a directory. It asks for no certificate,
 /// which only changes the cost of the handshake.
 pub(crate) fn server_config(directory: &Path) -> Result<Arc<ServerConfig>> {
-    let config = ServerConfig::builder_with_provider(provider())
+    let mut config = ServerConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()?
         .with_no_client_auth()
         .with_single_cert(
             vec![CertificateDer::from_pem_file(directory.join("cert"))?],
             PrivateKeyDer::from_pem_file(directory.join("key"))?,
         )?;
+    // A client that only writes would leave them unread, and reset its connection at the end.
+    config.send_tls13_tickets = 0;
     Ok(Arc::new(config))
 }
 

@@ -1,5 +1,5 @@
-//! The limit of the rows in `writes.rs`: the CPU time that this machine needs for only the work that
-//! no server on the crates `h2` and `rustls` can avoid.
+//! The limit of the rows in `writes.rs`: the CPU time that this machine needs for only the work
+//! that no server on the crates `h2` and `rustls` can avoid.
 //!
 //! One thread answers each call at once, and collects the requests. A second thread appends them to
 //! a file with a sync, and sends them with TLS to two further threads, which append them too. There
@@ -51,13 +51,15 @@ pub(crate) fn measure(folder: &Path, load: impl FnOnce(String) -> Result<Load>) 
         let leader = scope.spawn(|| cpu_nanos_of(|| lead(folder, &peers, received)));
         let followers = [(); 2].map(|()| scope.spawn(|| cpu_nanos_of(|| follow(folder, &peers))));
 
-        let calls = load(endpoint)?.operations;
-        let micros_each = |thread: ScopedJoinHandle<'_, Result<f64>>| {
-            anyhow::Ok(thread.join().ok().context("a thread panicked")?? / 1e3 / calls)
+        let load = load(endpoint);
+        // The error of a thread explains that of the load.
+        let nanos = |thread: ScopedJoinHandle<'_, Result<f64>>| {
+            thread.join().ok().context("a thread panicked")?
         };
-        let api_micros = micros_each(api)?;
-        let others = followers.into_iter().chain([leader]).map(micros_each).sum::<Result<f64>>()?;
-        Ok(Limit { api_micros, all_micros: api_micros + others })
+        let others = [leader].into_iter().chain(followers).map(nanos).sum::<Result<f64>>()?;
+        let api = nanos(api)?;
+        let calls = load?.operations;
+        Ok(Limit { api_micros: api / 1e3 / calls, all_micros: (api + others) / 1e3 / calls })
     })
 }
 
@@ -105,8 +107,12 @@ async fn serve(
     let mut batch = Vec::with_capacity(2 * BATCH_BYTES);
     std::future::poll_fn(|cx| {
         while let std::task::Poll::Ready(accepted) = connection.poll_accept(cx) {
-            // The client closes its connection without a word.
-            let Some(Ok((request, respond))) = accepted else { return Ok(()).into() };
+            let (request, respond) = match accepted {
+                Some(Ok(call)) => call,
+                Some(Err(error)) if !error.is_io() => return Err(error.into()).into(),
+                // The client closes its connection without a word.
+                _ => return Ok(()).into(),
+            };
             calls.push((request.into_body(), respond));
         }
 
