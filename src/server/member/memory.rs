@@ -128,7 +128,8 @@ pub(super) async fn run_memory_monitor(replica: Replica) {
     // may be logged again.
     let mut quiet = 0;
     // When the limit was last read, and the least memory in use since then.
-    let (mut read_at, mut least_used) = (Instant::now(), 0);
+    let mut read_at = Instant::now();
+    let mut least_used = 0;
     loop {
         let used = used_bytes();
         least_used = used.min(least_used);
@@ -136,7 +137,8 @@ pub(super) async fn run_memory_monitor(replica: Replica) {
             || read_at.elapsed() >= QUIET_LIMIT_READ_INTERVAL
         {
             refresh_memory_limit();
-            (read_at, least_used) = (Instant::now(), used);
+            read_at = Instant::now();
+            least_used = used;
         }
 
         let memory = MemoryUsage::with_used(used, &replica);

@@ -247,7 +247,8 @@ impl Credentials {
         let user = if token.is_some() { Some(user.cloned().unwrap_or_default()) } else { None };
 
         // The certificate of a gateway does not identify the user of its calls.
-        let common_name = common_name.filter(|_| !headers.contains_key(&GATEWAY_MARKER_HEADER));
+        let is_gateway = common_name.is_some() && headers.contains_key(&GATEWAY_MARKER_HEADER);
+        let common_name = if is_gateway { None } else { common_name };
         Credentials::Client { token, common_name, user, access }
     }
 

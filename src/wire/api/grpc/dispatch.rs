@@ -99,10 +99,10 @@ impl StartedCall<'_> {
             StartedCall::Answered(answer) => return answer,
             StartedCall::Waiting(waiting) => waiting,
         };
-        let WaitingCall { dispatcher, timeout, call, write, .. } = &mut *waiting;
-        let (dispatcher, began) = (*dispatcher, call.start.began);
+        let WaitingCall { timeout, call, write, .. } = &mut *waiting;
+        let began = call.start.began;
         let answer = before_deadline(began, *timeout, pin!(call.finish(write))).await;
-        dispatcher.end_unary_call(waiting.open, answer, began)
+        waiting.dispatcher.end_unary_call(waiting.open, answer, began)
     }
 }
 
@@ -152,7 +152,8 @@ impl Dispatcher {
         let connection = ConnectionCounters { unsent: &self.unsent, account: &self.account };
         let budget = self.uses_response_budget().then_some(&self.services.member.budget);
         let mut call = DirectCall::new(&self.services, &self.client, connection, budget, request);
-        let (began, timeout) = (call.start.began, options.timeout);
+        let began = call.start.began;
+        let timeout = options.timeout;
         let progress = before_deadline(began, timeout, pin!(call.begin(method))).await;
         let answer = match progress {
             Some(Progress::Submitted(write)) => {

@@ -6,8 +6,8 @@
 //!            resume each call that was woken
 //! ```
 //!
-//! The frequent calls run inside the connection's own task. A task for each call, as hyper starts
-//! it, would take more CPU time than a get.
+//! The frequent calls run inside the connection's own task, which saves the task that hyper would
+//! start for each of them.
 
 use std::future::{pending, poll_fn};
 use std::panic::AssertUnwindSafe;
@@ -238,7 +238,8 @@ mod tests {
     ) -> (DuplexStream, JoinHandle<Closed>) {
         let (client, io) = tokio::io::duplex(1 << 20);
         let start = move |(_request, reply): Stream| {
-            let (mut reply, work) = (Reply(reply), work());
+            let mut reply = Reply(reply);
+            let work = work();
             Some(async move {
                 if reply.unless_cancelled(work).await.is_some() {
                     reply.send_message(UnsentChunk::default()).unwrap();
