@@ -6,8 +6,8 @@ use kat_proto::kat::peer;
 
 /// The transport that sends a member's raft messages to the other members.
 pub trait Peers: Send + Sync {
-    /// Queues a message without blocking. Returns false if the message is dropped, because there is
-    /// no connection or its queue is full.
+    /// Queues a message without blocking. Returns false if the message is dropped because its
+    /// recipient is unreachable.
     ///
     /// A later loss is reported with `Replica::unreachable`, and the outcome of a `MsgSnapshot`
     /// with `Replica::snapshot_sent`. A snapshot's data is read from the replica while it is sent.

@@ -24,7 +24,7 @@
 //! all decisions.
 //!
 //! - The transport never blocks the driver on another member. Without a connection or queue
-//!   space it drops the message and reports that to raft.
+//!   space it drops the message, and raft sends its entries again.
 //! - Every queue is bounded in bytes.
 //! - A message is never sent twice: it may hold a proposal, which the store would apply again.
 //! - Peer URLs come from the current member list, unless the member has moved (`relocation.rs`).

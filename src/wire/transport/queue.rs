@@ -11,7 +11,7 @@ use std::task::{Context, Poll, Waker};
 use parking_lot::Mutex;
 use prost::Message as _;
 
-use kat_proto::kat::peer::Message;
+use kat_proto::kat::peer::{Message, MessageType};
 
 /// The memory overhead of a queued message, in bytes, besides its encoded size.
 const MESSAGE_OVERHEAD_BYTES: usize = 256;
@@ -50,6 +50,21 @@ struct QueueState {
     waker: Option<Waker>,
 }
 
+impl QueueState {
+    /// Drops the queued appends that do not begin before `message`, if that is an append. raft has
+    /// gone back in its log, and sends their entries again. While it probes a follower, it repeats
+    /// one append for each heartbeat, and the copies would fill a thin link.
+    fn drop_repeated_appends(&mut self, message: &Message) {
+        let is_append = |message: &Message| message.r#type() == MessageType::MsgAppend;
+        let is_repeated = |(queued, _): &mut (Message, usize)| {
+            is_append(message) && is_append(queued) && message.index <= queued.index
+        };
+        while let Some((_, bytes)) = self.messages.pop_back_if(is_repeated) {
+            self.bytes -= bytes;
+        }
+    }
+}
+
 /// The reason why a queue rejects a message.
 #[derive(Debug, PartialEq)]
 pub(super) enum PushError {
@@ -82,6 +97,8 @@ impl SendQueue {
         if state.taker.is_none() {
             return Err(PushError::NoConnection(Box::new(message)));
         }
+
+        state.drop_repeated_appends(&message);
 
         // The limit applies to the bytes that are queued already, so an empty queue takes a
         // message that is larger than the limit.
@@ -190,5 +207,26 @@ impl Drop for QueueConsumer {
         self.clear();
         let mut state = self.queue.state.lock();
         state.taker.take_if(|taker| *taker == self.number);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_append_that_goes_back_replaces_those_that_it_repeats() {
+        let queue = SendQueue::new(QueueLimits::bytes_only(4 * MESSAGE_OVERHEAD_BYTES));
+        let _consumer = queue.attach_consumer();
+        let push = |kind: MessageType, index| {
+            queue.push(Message { r#type: kind.into(), index, ..Message::default() })
+        };
+        push(MessageType::MsgPropose, 9).unwrap();
+        for index in [5, 1, 2, 3, 2, 2, 2, 2, 4] {
+            push(MessageType::MsgAppend, index).unwrap();
+        }
+        assert_eq!(push(MessageType::MsgAppend, 5), Err(PushError::Full));
+        let queued = queue.disconnect_and_drain();
+        assert_eq!(Vec::from_iter(queued.iter().map(|message| message.index)), [9, 1, 2, 4]);
     }
 }
