@@ -113,6 +113,7 @@
 //! | compressed values in the log | `core/store/` (`compressed_write.rs`, `rows/codec.rs`) |
 //! | the peer protocol | `wire/transport/`, `proto/kat/peer.proto` |
 //! | threads, batching, timeouts | `core/replica/` |
+//! | which voter leads | `core/replica/placement/`, `core/consensus/succession.rs` |
 //! | when a member counts as stuck | `core/replica/watchdog.rs`, `core/consensus/stalls.rs` |
 //! | the scrub | `upkeep/scrub/`, `core/replica/scrub.rs` |
 //! | the repair of a store | `upkeep/repair/procedure.rs`; its files: `server/member/repair/` |

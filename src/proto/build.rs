@@ -36,6 +36,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         // For protoc before 3.15, as on Ubuntu 22.04.
         .protoc_arg("--experimental_allow_proto3_optional")
         .bytes(".")
+        // Few messages have a snapshot, and all of them pass through queues.
+        .boxed(".kat.peer.Message.snapshot")
         .btree_map(".kat.archive")
         .compile_protos(&files, &folders)
         .map_err(|why| format!("`make deps` installs protoc and its includes: {why}"))?;

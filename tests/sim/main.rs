@@ -5,6 +5,7 @@
 //! | a property that must always hold | add a checker to `checkers/`, and call it in `record.rs` |
 //! | a fault of disk, network or process | `world.rs` (`maybe_fault`); how often: `plan.rs` |
 //! | a member that stands still | `world/stalls.rs` |
+//! | the place of the leader | `world/sites.rs` |
 //! | an accident that members repair | `world/accidents.rs`; their machines: `upkeep/` |
 //! | the size of a StatefulSet | `world/sizes.rs` |
 //! | a removed member that joins again | `readmission.rs`, a world of its own |
@@ -86,6 +87,9 @@ const SEEDS: [Range<u64>; 2] = [1..401, 401..1401];
 const SEEDS_SLOW: [Range<u64>; 2] = [1..401, 401..200_401];
 /// The stalls run with one seed for so many of those.
 const STALL_SHARE: u64 = 16;
+/// The same for sites, and their limit.
+const SITE_SHARE: u64 = 16;
+const SITE_SEEDS_MAX: u64 = 2000;
 /// The same for repairs, and their limit.
 const REPAIR_SHARE: u64 = 2;
 const REPAIR_SEEDS_MAX: u64 = 10_000;
@@ -226,6 +230,19 @@ fn a_healthy_majority_serves_whatever_the_others_do() {
     let seeds = chosen.len() as u64;
     let all = try_seeds(&chosen, Scenario::Stalls);
     assert!(all.leaders as u64 > 3 * seeds, "{all:?}");
+}
+
+#[test]
+fn the_leader_settles_on_a_best_voter_and_equal_members_cause_no_transfer() {
+    if let Some(seed) = only_seed() {
+        return explain(seed, Scenario::Sites);
+    }
+    let chosen = chosen_seeds(SITE_SHARE, SITE_SEEDS_MAX);
+    let seeds = chosen.len() as u64;
+    let all = try_seeds(&chosen, Scenario::Sites);
+    println!("{seeds} seeds: {all:?}");
+    let events = ["distant voter avoided", "slow disk avoided"];
+    assert!(events.iter().all(|it| all.repairs.get(*it) >= Some(&(seeds / 10))), "{all:?}");
 }
 
 #[test]

@@ -87,6 +87,8 @@ struct Running {
     /// Whether it was asked to stop, and has.
     stops: bool,
     has_stopped: bool,
+    /// When the driver's thread wakes without an input.
+    wakes_at: Duration,
 }
 
 impl Member {
@@ -178,6 +180,7 @@ impl Member {
             offered: Vec::new(),
             stops: false,
             has_stopped: false,
+            wakes_at: Duration::ZERO,
         });
     }
 
@@ -211,6 +214,11 @@ impl Member {
     /// Its disk stalls until then.
     pub fn stall(&mut self, until: Duration) {
         self.stalled_until = until;
+    }
+
+    /// Its syncs take up to 400 ms, until the member is healed.
+    pub fn slow_down(&mut self) {
+        self.plan.sync_max = Duration::from_millis(400);
     }
 
     /// Its process does not run until then, while its clock goes on.
@@ -347,14 +355,19 @@ impl Member {
         let now = self.clock.now();
         let mut inputs = std::mem::take(&mut running.inputs);
         inputs.extend(running.parts.inbox.take_all());
-        let is_idle = inputs.is_empty() && !running.parts.driver.patience(now).is_zero();
-        if running.has_stopped || is_idle {
+        if running.has_stopped || (inputs.is_empty() && now < running.wakes_at) {
             return;
         }
         let Outbox { messages, writes, restored, committed, fetches, stop } =
             running.parts.driver.turn(inputs, now);
         assert!(!stop || running.stops, "{} stops without a request", self.id);
         running.has_stopped = stop;
+        let driver = &mut running.parts.driver;
+        if !self.plan.defers_ticks {
+            running.wakes_at = now + driver.patience(now);
+        } else if driver.must_interrupt_sleep() || running.wakes_at <= now {
+            running.wakes_at = now + driver.begin_sleep(now);
+        }
         step.messages.extend(messages);
         step.committed.clone_from(&committed);
         running.restored = restored.or(running.restored.take());

@@ -27,6 +27,8 @@ pub struct Network {
     transfer_max: Duration,
     /// Connections that lose all messages, by sender and receiver.
     cut: BTreeSet<(u64, u64)>,
+    /// The time that distance adds to each message, by sender and receiver.
+    distances: BTreeMap<(u64, u64), Duration>,
     /// By time of arrival, and in order of sending among equals.
     travelling: BTreeMap<(Duration, u64), Parcel>,
     sent: u64,
@@ -49,6 +51,7 @@ impl Network {
             late_max: plan.late_max,
             transfer_max: plan.transfer_max,
             cut: BTreeSet::new(),
+            distances: BTreeMap::new(),
             travelling: BTreeMap::new(),
             sent: 0,
         }
@@ -65,6 +68,11 @@ impl Network {
         self.cut.insert((from, to));
     }
 
+    /// Makes each message in one direction of a connection take longer.
+    pub fn lengthen(&mut self, from: u64, to: u64, delay: Duration) {
+        self.distances.insert((from, to), delay);
+    }
+
     /// Restores all connections.
     pub fn mend(&mut self) {
         self.cut.clear();
@@ -75,20 +83,19 @@ impl Network {
         if self.cut.contains(&(message.from, message.to)) || self.rng.chance(self.loss) {
             return;
         }
-        let bytes = message.encode_to_vec();
         let twice = message.r#type() != MessageType::MsgPropose;
         if twice && self.rng.chance(self.duplicate) {
-            self.carry(now, bytes.clone(), None);
+            self.carry(now, message, None);
         }
-        self.carry(now, bytes, None);
+        self.carry(now, message, None);
     }
 
     /// Takes a snapshot, which is not lost without a word: its sender learns of it.
     pub fn send_snapshot(&mut self, now: Duration, message: &Message, database: Vec<u8>) {
-        self.carry(now, message.encode_to_vec(), Some(database));
+        self.carry(now, message, Some(database));
     }
 
-    fn carry(&mut self, now: Duration, message: Vec<u8>, database: Option<Vec<u8>>) {
+    fn carry(&mut self, now: Duration, message: &Message, database: Option<Vec<u8>>) {
         let late = self.rng.chance(self.late);
         let longest = match database {
             Some(_) => self.transfer_max,
@@ -96,7 +103,9 @@ impl Network {
             None => DELAY_MAX,
         };
         self.sent += 1;
-        let arrival = now + self.rng.time(longest);
+        let distance = self.distances.get(&(message.from, message.to)).copied();
+        let arrival = now + distance.unwrap_or_default() + self.rng.time(longest);
+        let message = message.encode_to_vec();
         self.travelling.insert((arrival, self.sent), Parcel { message, database });
     }
 

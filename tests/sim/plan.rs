@@ -20,8 +20,8 @@ pub const SKEW_MAX: u64 = 50;
 pub enum Scenario {
     /// Faults of all kinds.
     Faults,
-    /// The same, and members do not act on their stalls. A seed then has the history that it had
-    /// before they did.
+    /// The same, and members neither act on their stalls nor defer their ticks. The seeds of the
+    /// regressions were found so.
     FaultsWithoutWatchdog,
     /// A minority of the members hangs, and all else works (`world/stalls.rs`).
     Stalls,
@@ -33,6 +33,8 @@ pub enum Scenario {
     RecklessRepairs,
     /// Faults of all kinds in a StatefulSet whose size changes (`world/sizes.rs`).
     Sizes,
+    /// The voters are at different distances (`world/sites.rs`).
+    Sites,
 }
 
 /// The parameters of one run; chances are in thousandths.
@@ -93,6 +95,8 @@ pub struct Plan {
     pub has_small_disks: bool,
     /// Whether members act on their stalls.
     pub acts_on_stalls: bool,
+    /// Whether idle members sleep through their ticks, as the driver's thread does.
+    pub defers_ticks: bool,
 }
 
 impl Plan {
@@ -136,6 +140,7 @@ impl Plan {
             changes_rows: !seed.is_multiple_of(3),
             has_small_disks: seed % 4 == 1,
             acts_on_stalls: true,
+            defers_ticks: true,
         }
     }
 
@@ -159,7 +164,9 @@ impl Plan {
         match scenario {
             // These seeds convert or migrate, and no seed of the regressions is among them.
             Scenario::Faults => Plan { audits: seed % 4 == 3, ..self },
-            Scenario::FaultsWithoutWatchdog => Plan { acts_on_stalls: false, ..self },
+            Scenario::FaultsWithoutWatchdog => {
+                Plan { acts_on_stalls: false, defers_ticks: false, ..self }
+            }
             Scenario::StallsWithoutWatchdog => {
                 Plan { acts_on_stalls: false, ..self.of(Scenario::Stalls, seed) }
             }
@@ -180,6 +187,15 @@ impl Plan {
                 clients: 2,
                 pause: 3 * self.pause,
                 ..self
+            },
+            Scenario::Sites => Plan {
+                members: if seed.is_multiple_of(3) { 5 } else { 3 },
+                migrates: false,
+                converts: false,
+                clients: 3,
+                pause: Duration::from_millis(100),
+                sync_max: Duration::from_millis(5),
+                ..self.of(Scenario::Stalls, seed)
             },
             Scenario::Stalls => Plan {
                 members: [3, 5, 3, 7][usize::try_from(seed % 4).expect("a small number")],

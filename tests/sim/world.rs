@@ -6,6 +6,7 @@
 
 mod accidents;
 mod repairs;
+mod sites;
 mod sizes;
 mod stalls;
 
@@ -22,6 +23,7 @@ use kat_proto::kat::peer::{Message, MessageType};
 
 use self::accidents::Accident;
 use self::repairs::Repairs;
+use self::sites::Sites;
 use self::sizes::{NO_QUORUM, Pods};
 use crate::audience::Audience;
 use crate::auditors::Session;
@@ -56,9 +58,12 @@ pub fn run(seed: u64, scenario: Scenario, trace: Trace) -> (Trace, Result<Sum, S
         Scenario::Sizes => world.install_pods(),
         _ => {}
     }
-    let stalls = matches!(scenario, Scenario::Stalls | Scenario::StallsWithoutWatchdog);
-    let stalled = if stalls { world.stall_members() } else { Ok(()) };
-    let mut outcome = stalled.and_then(|()| world.live());
+    let prelude = match scenario {
+        Scenario::Stalls | Scenario::StallsWithoutWatchdog => world.stall_members(),
+        Scenario::Sites => world.visit_sites(seed),
+        _ => Ok(()),
+    };
+    let mut outcome = prelude.and_then(|()| world.live());
     if outcome.as_ref().is_err_and(|why| world.lacks_quorum(why)) {
         world.repairs.count(NO_QUORUM);
         outcome = Ok(());
@@ -110,6 +115,7 @@ struct World {
     operator: Operator,
     repairs: Repairs,
     pods: Pods,
+    sites: Sites,
     audience: Audience,
     auditors: Vec<Session>,
     record: Record,
@@ -150,6 +156,7 @@ impl World {
             operator: Operator::new(rng.fork(), &plan),
             repairs: Repairs::default(),
             pods: Pods::default(),
+            sites: Sites::default(),
             audience: Audience::new(rng.fork()),
             auditors: if plan.audits { Session::all(Rng::new(!seed)) } else { Vec::new() },
             fates: vec![Fate::default(); members.len()],
@@ -245,6 +252,7 @@ impl World {
         for (message, database) in self.network.arrive(self.now) {
             self.arrive(message, database);
         }
+        self.probe_peers();
         let first = self.rng.place(self.members.len());
         for turn in 0..self.members.len() {
             self.step_member((first + turn) % self.members.len())?;

@@ -131,13 +131,14 @@ pub(super) fn message_from_raft(message: eraftpb::Message) -> peer::Message {
         entries: message.entries.iter().map(entry_from_raft).collect(),
         commit: message.commit,
         commit_term: message.commit_term,
-        snapshot: message.snapshot.as_ref().map(snapshot_from_raft),
+        snapshot: message.snapshot.as_ref().map(snapshot_from_raft).map(Box::new),
         request_snapshot: message.request_snapshot,
         reject: message.reject,
         reject_hint: message.reject_hint,
         context: message.context,
         deprecated_priority: message.deprecated_priority,
         priority: message.priority,
+        ..peer::Message::default()
     }
 }
 

@@ -31,7 +31,7 @@ use super::retention::StoreFlushPoints;
 use super::rows::Identity;
 use super::stalls::{StallLevel, StallPolicy};
 use super::stock_reads::EtcdReadIndexPrefixer;
-use super::succession::{best_transfer_target, expedite_election, shorten_first_election_timeout};
+use super::succession::{expedite_election, shorten_first_election_timeout};
 use super::turn::Role;
 use super::write::PersistedWrites;
 use super::{codec, fetched_store, follower_reads};
@@ -51,7 +51,7 @@ pub struct Core {
     /// The indexes that the store has reported as flushed, at which the log may be truncated.
     durable: StoreFlushPoints,
     /// The followers that still respond to this leader, and so still need its log.
-    followers: FollowerHealth,
+    pub(super) followers: FollowerHealth,
     pub(super) stalls: StallPolicy,
     fork: ForkDetector,
     pub(super) cut: Option<(u64, u64)>,
@@ -126,8 +126,8 @@ impl Core {
 
     /// Updates the cached voters and learners after the membership has changed.
     fn refresh_members(&mut self) {
+        let voters = self.voters();
         let members = self.node.raft.prs().conf();
-        let voters: Vec<_> = members.voters().ids().iter().map(MemberId).collect();
         let learners: Vec<_> = members.learners().iter().copied().map(MemberId).collect();
         self.is_sole_voter = voters == [self.member];
         self.is_only_member = self.is_sole_voter && learners.is_empty();
@@ -261,7 +261,7 @@ impl Core {
     /// switches stores once the log records the snapshot ([`PersistedWrites::is_restored`]).
     #[must_use]
     pub fn restore(&mut self, mut message: peer::Message, generation: u64) -> bool {
-        let snapshot = codec::snapshot_to_raft(message.snapshot.take().unwrap_or_default());
+        let snapshot = codec::snapshot_to_raft(*message.snapshot.take().unwrap_or_default());
         let index = LogIndex(snapshot.get_metadata().index);
         let Ok(mut message) = codec::message_to_raft(message) else { return false };
         if message.to != self.member.0
@@ -386,16 +386,6 @@ impl Core {
         }
     }
 
-    /// Returns the best voter to transfer leadership to; `None` unless this member is the leader.
-    pub fn successor(&self) -> Option<MemberId> {
-        best_transfer_target(&self.node.raft, &self.followers)
-    }
-
-    /// Whether a leadership transfer is in progress. raft drops proposals meanwhile.
-    pub fn is_transferring(&self) -> bool {
-        self.node.raft.lead_transferee.is_some()
-    }
-
     /// Returns the match index of each member; `None` unless this member is the leader.
     pub fn matched(&self) -> Option<Vec<(MemberId, LogIndex)>> {
         let raft = &self.node.raft;
@@ -436,11 +426,6 @@ impl Core {
     pub fn read_index(&mut self, round: u64) {
         let (member, boot) = self.asker;
         self.node.read_index([member, boot, round].map(u64::to_be_bytes).concat());
-    }
-
-    /// Starts a leadership transfer to the voter `to`.
-    pub fn transfer_leader(&mut self, to: MemberId) {
-        self.node.transfer_leader(to.0);
     }
 
     /// Reports that the store has applied all entries up to `index`. raft's applied index stays

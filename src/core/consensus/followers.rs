@@ -16,6 +16,10 @@ pub(super) struct FollowerHealth {
     unreachable: Vec<u64>,
     /// The members whose last heartbeat response reported a stall (`stalls.rs`).
     slow: Vec<u64>,
+    /// The commit index at the end of the last two election timeouts, the older one first.
+    past_commits: [u64; 2],
+    /// The voters that would be the best leaders by their distances; empty if all are near.
+    pub(super) preferred: Vec<MemberId>,
 }
 
 impl FollowerHealth {
@@ -53,6 +57,14 @@ impl FollowerHealth {
         progress.recent_active || self.answered.contains(&member)
     }
 
+    /// Whether a member is healthy, and has the entries that were committed two election timeouts
+    /// ago.
+    pub(super) fn keeps_up(&self, member: u64, progress: &Progress) -> bool {
+        self.is_healthy(member)
+            && progress.state == ProgressState::Replicate
+            && progress.matched >= self.past_commits[0]
+    }
+
     /// Saves which members have responded, before a tick resets raft's `recent_active` flags. raft
     /// resets them once per election timeout, and a live member would then look dead until its next
     /// response.
@@ -60,9 +72,11 @@ impl FollowerHealth {
         if raft.state != StateRole::Leader {
             self.answered.clear();
             self.slow.clear();
+            self.past_commits = [raft.raft_log.committed; 2];
         } else if raft.election_elapsed + 1 >= raft.election_timeout() {
             let answered = raft.prs().iter().filter(|(_, progress)| progress.recent_active);
             self.answered = answered.map(|(id, _)| *id).collect();
+            self.past_commits = [self.past_commits[1], raft.raft_log.committed];
         }
     }
 

@@ -11,6 +11,8 @@
 //!   needs a voter with the whole log, and the entries that it lacks may be on the stuck disk.
 //! - A stuck follower campaigns late. It must campaign in the end, because it may have the only
 //!   copy of a committed entry.
+//! - A distant follower campaigns late too, by less. A nearer voter then wins, and the long round
+//!   trip does not split the vote.
 
 use raft::{Raft, RawNode, StateRole};
 
@@ -39,33 +41,38 @@ pub(crate) enum StallLevel {
 #[derive(Debug, Default)]
 pub(super) struct StallPolicy {
     pub(super) condition: StallLevel,
+    /// Whether other voters would commit clearly sooner than this one.
+    pub(super) is_distant: bool,
     /// Ticks for which this stuck leader has tried to transfer leadership.
     yielding: usize,
     /// The target of the last attempt to transfer leadership.
     asked: Option<u64>,
-    /// Ticks by which this stuck follower has delayed its campaign.
+    /// Ticks by which this follower has delayed its campaign.
     delayed: usize,
 }
 
 impl StallPolicy {
-    /// Transfers leadership or delays a campaign if this member is stuck. Returns whether the
-    /// caller should tick raft.
+    /// Transfers leadership if this member is stuck, and delays a campaign if it is stuck or
+    /// distant. Returns whether the caller should tick raft.
     pub(super) fn handle_stall_before_tick(
         &mut self,
         node: &mut RawNode<Log>,
         followers: &FollowerHealth,
     ) -> bool {
-        if self.condition != StallLevel::Stuck {
-            *self = StallPolicy { condition: self.condition, ..StallPolicy::default() };
-            return true;
-        }
-        if node.raft.state == StateRole::Leader {
+        let is_stuck = self.condition == StallLevel::Stuck;
+        if is_stuck && node.raft.state == StateRole::Leader {
             self.yield_leadership(node, followers);
             return true;
         }
         self.yielding = 0;
         self.asked = None;
-        !self.maybe_delay_campaign(&mut node.raft)
+
+        let timeouts = if is_stuck {
+            STUCK_CAMPAIGN_DELAY_TIMEOUTS
+        } else {
+            usize::from(self.is_distant && node.raft.state == StateRole::Follower)
+        };
+        !self.maybe_delay_campaign(&mut node.raft, timeouts)
     }
 
     /// Makes one tick's attempt to transfer the leadership of a stuck leader, and steps down after
@@ -92,10 +99,10 @@ impl StallPolicy {
         self.yielding += 1;
     }
 
-    fn maybe_delay_campaign(&mut self, raft: &mut Raft<Log>) -> bool {
+    fn maybe_delay_campaign(&mut self, raft: &mut Raft<Log>, timeouts: usize) -> bool {
         let due = raft.randomized_election_timeout();
         let delays = raft.election_elapsed + 1 >= due
-            && self.delayed < STUCK_CAMPAIGN_DELAY_TIMEOUTS * raft.election_timeout()
+            && self.delayed < timeouts * raft.election_timeout()
             && voter_count(raft) > 1;
         if delays {
             // The timeout has passed, so this member votes for others.

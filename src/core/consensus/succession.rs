@@ -1,4 +1,4 @@
-//! Chooses the next leader for a leadership transfer ([`best_transfer_target`]), and shortens the
+//! Ranks the voters for a leadership transfer ([`responsive_voters`]), and shortens the
 //! election timeout when the leader's process has exited ([`expedite_election`]) or a member starts
 //! ([`shorten_first_election_timeout`]).
 //!
@@ -39,28 +39,13 @@ pub(super) fn expedite_election(raft: &mut Raft<Log>, gone: MemberId) -> bool {
     true
 }
 
-/// Returns the best target for a leadership transfer: a responding voter, preferably a healthy one,
-/// with the highest match index. `None` unless this member is the leader.
-///
-/// Reachability and health rank first, because a member that stopped a moment ago has also
-/// responded recently, and may have the whole log.
-pub(super) fn best_transfer_target(
-    raft: &Raft<Log>,
-    followers: &FollowerHealth,
-) -> Option<MemberId> {
-    if raft.state != StateRole::Leader {
-        return None;
-    }
-    responsive_voters(raft, followers).pop().map(MemberId)
-}
-
 /// Returns the other voters that respond to this leader and are healthy, the best successor last.
 pub(super) fn healthy_voters(raft: &Raft<Log>, followers: &FollowerHealth) -> Vec<u64> {
     responsive_voters(raft, followers).into_iter().filter(|id| followers.is_healthy(*id)).collect()
 }
 
 /// Returns the other voters that respond to this leader, the best successor last.
-fn responsive_voters(raft: &Raft<Log>, followers: &FollowerHealth) -> Vec<u64> {
+pub(super) fn responsive_voters(raft: &Raft<Log>, followers: &FollowerHealth) -> Vec<u64> {
     let voters = raft.prs().conf().voters();
     let able = raft.prs().iter().filter(|(id, progress)| {
         **id != raft.id && voters.contains(**id) && followers.has_responded_recently(**id, progress)
@@ -68,7 +53,9 @@ fn responsive_voters(raft: &Raft<Log>, followers: &FollowerHealth) -> Vec<u64> {
     let mut able: Vec<_> = able.collect();
     able.sort_by_key(|(id, progress)| {
         let state = (followers.is_reachable(**id), followers.is_healthy(**id));
-        (state, progress.recent_active, progress.matched, **id)
+        let is_preferred =
+            followers.preferred.contains(&MemberId(**id)) && followers.keeps_up(**id, progress);
+        (state, is_preferred, progress.recent_active, progress.matched, **id)
     });
     able.into_iter().map(|(id, _)| *id).collect()
 }

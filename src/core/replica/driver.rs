@@ -13,8 +13,9 @@ use super::changes::MembershipChangeQueue;
 use super::failure::Unavailable;
 use super::flush_lag::WRITE_DELAY_MAX;
 use super::inbox::{Input, Proposal, QUEUED_PROPOSAL_BYTES_MAX};
-use super::lag::SlowDiskDetector;
 use super::leases::checkpoints::LeaseCheckpointProposer;
+use super::leases::handover::LeaseHandover;
+use super::placement::transfers::{Transfers, resign};
 use super::proposals::batches::{ProposalBatch, pack_into_batches};
 use super::proposals::forwarded::ForwardedProposals;
 use super::reads::rounds::ReadIndexRounds;
@@ -73,7 +74,7 @@ pub struct Driver {
     restoring: Option<ReceivedSnapshot>,
     /// The memory, in bytes, of the log writes that the writer has not completed.
     unwritten: usize,
-    lag: SlowDiskDetector,
+    transfers: Transfers,
     watchdog: Watchdog,
     /// Whether stalls that the watchdog finds are reported to raft.
     acts_on_stalls: bool,
@@ -84,6 +85,7 @@ pub struct Driver {
     /// The index of the last lease expiry entry. The next is proposed once that one is applied.
     pub(super) expiry: LogIndex,
     pub(super) checkpoints: LeaseCheckpointProposer,
+    pub(super) handover: LeaseHandover,
     /// The term in which this member is the leader, and an index at or after its first entry.
     pub(super) leads_since: Option<(Term, LogIndex)>,
     /// The commit index when this leader became the only member of the cluster. Another member may
@@ -109,7 +111,7 @@ impl Driver {
             restoring: None,
             shared,
             unwritten: 0,
-            lag: SlowDiskDetector::default(),
+            transfers: Transfers::default(),
             watchdog: Watchdog::default(),
             acts_on_stalls: true,
             asked_in: Term::default(),
@@ -117,6 +119,7 @@ impl Driver {
             next_expiry: now,
             expiry: LogIndex::default(),
             checkpoints: LeaseCheckpointProposer::default(),
+            handover: LeaseHandover::default(),
             leads_since: None,
             alone_since: None,
             stop_by: None,
@@ -246,6 +249,8 @@ impl Driver {
         self.publish_status();
 
         outbox.messages.append(&mut output.messages);
+        outbox.messages.extend(self.handover.outgoing.take());
+        self.transfers.mark_chosen_leader(&self.core, &mut outbox.messages);
         outbox.writes = output.writes;
         outbox.committed = output.committed;
         outbox.fetches = output.fetches;
@@ -316,7 +321,10 @@ impl Driver {
                 );
             }
             Input::Changed(index, is_done) => self.on_membership_change_result(index, is_done),
-            Input::Transfer(to) => self.core.transfer_leader(to),
+            Input::Transfer(to) => {
+                resign(&mut self.core, &self.shared, Some(to));
+            }
+            Input::MoveLeader(to) => self.transfers.move_leader(&mut self.core, to, now),
             Input::Unreachable(member) => self.core.on_unreachable(member),
             Input::Gone(member) => self.on_peer_exited(member),
             Input::SnapshotSent(to, has_arrived) => self.core.on_snapshot_sent(to, has_arrived),
@@ -325,7 +333,9 @@ impl Driver {
             // Callers may have gone.
             Input::Matched(answer) => drop(answer.send(self.core.matched())),
             Input::Last(answer) => drop(answer.send(self.core.last())),
-            Input::HandOver(answer) => drop(answer.send(self.try_transfer_leadership())),
+            Input::HandOver(answer) => {
+                answer.send(resign(&mut self.core, &self.shared, None)).ok();
+            }
             Input::Snapshot(received, answer) => {
                 drop(answer.send(self.try_restore_snapshot(received)));
             }
@@ -349,16 +359,6 @@ impl Driver {
         if is_snapshot {
             self.core.on_snapshot_sent(to, false);
         }
-    }
-
-    /// Starts a leadership transfer. Returns false if this member is not the leader, or no other
-    /// voter responds.
-    fn try_transfer_leadership(&mut self) -> bool {
-        let successor = self.core.successor();
-        if let Some(successor) = successor {
-            self.core.transfer_leader(successor);
-        }
-        successor.is_some()
     }
 
     /// Offers raft the leader's snapshot. An unneeded snapshot is returned as the error, because
@@ -411,6 +411,14 @@ impl Driver {
             let from = MemberId(message.from);
             tracing::warn!(%from, "a member of another version proposed an unknown command");
             return;
+        }
+
+        if !message.lease_times.is_empty() {
+            self.handover.received = Some(message);
+            return;
+        }
+        if message.is_chosen {
+            self.transfers.on_chosen(now);
         }
 
         let changes = Change::forwarded(&message);
@@ -467,7 +475,7 @@ impl Driver {
         self.core.tick();
         self.shared.lessor.on_tick(now, self.shared.timings.heartbeat);
         self.shared.admission.on_tick(self.shared.timings.heartbeat);
-        self.maybe_transfer_for_slow_disk();
+        self.transfers.on_tick(&mut self.core, &self.shared, condition, now);
 
         // Held proposals expire before the other waiters, so that their callers learn that nothing
         // was proposed. A plain timeout would leave the outcome unknown.
@@ -496,24 +504,6 @@ impl Driver {
         let (slow, failed) = self.reads.take_slow_and_failed_counts();
         self.shared.counters.slow_reads.inc_by(slow);
         self.shared.counters.reads_failed.inc_by(failed);
-    }
-
-    /// Transfers leadership if this leader writes its log more slowly than the quorum does.
-    fn maybe_transfer_for_slow_disk(&mut self) {
-        let role = self.core.role();
-        let leads = role.is_leader && !self.core.is_sole_voter();
-
-        // A writer that applies a long entry is late through no fault of the disk.
-        let applies = self.shared.progress.vitals.is_writer_applying();
-        let written = if applies { role.commit } else { self.core.written() };
-
-        let is_slow = self.lag.on_tick(written.0, leads.then_some(role.commit.0));
-        if is_slow && !self.core.is_transferring() && self.try_transfer_leadership() {
-            tracing::warn!(
-                "the disk of this member is slower than those of the others; transferring \
-                 leadership"
-            );
-        }
     }
 
     /// Counts and logs a leader's heartbeat that is `late` by more than one heartbeat interval.
@@ -611,7 +601,7 @@ impl Driver {
         let Some(by) = self.stop_by else { return false };
 
         // A leader hands over first, so that the cluster does not wait for an election timeout.
-        if now < by && (self.core.is_transferring() || self.try_transfer_leadership()) {
+        if now < by && (self.core.is_transferring() || resign(&mut self.core, &self.shared, None)) {
             return false;
         }
 

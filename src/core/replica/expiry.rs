@@ -29,16 +29,19 @@ impl Driver {
     /// - An expiry is never forwarded: only the leader's clock may expire a lease.
     pub(super) fn maintain_leases(&mut self, now: Duration) {
         let role = self.core.role();
-        let lessor = &self.shared.lessor;
 
         // Deadlines belong to one term. Another leader may renew leases before this member leads
         // again.
-        if self.leads_since.is_some_and(|(term, _)| !role.is_leader || term != role.term) {
+        if let Some((term, _)) = self.leads_since
+            && (!role.is_leader || term != role.term)
+        {
             self.leads_since = None;
             self.alone_since = None;
-            lessor.demote();
             self.shared.only_member.set(None);
+            self.handover.pass_on(&self.core, &self.shared, term, now);
+            self.shared.lessor.demote();
         }
+        self.handover.heir = self.core.orderly_transferee();
         if !role.commits_own_term {
             return;
         }
@@ -55,6 +58,7 @@ impl Driver {
             self.shared.only_member.set(Some(floor));
         }
 
+        let lessor = &self.shared.lessor;
         if !lessor.leads() {
             if self.shared.progress.applied_index() < term_start {
                 return;
@@ -65,6 +69,12 @@ impl Driver {
             // An expiry entry of an earlier term may never be applied.
             self.expiry = LogIndex::default();
             self.checkpoints = LeaseCheckpointProposer::default();
+        }
+        self.handover.take_over(&self.shared, role.term, now);
+
+        // raft would drop a proposal during a transfer.
+        if self.core.is_transferring() {
+            return;
         }
 
         // `expiry` is the index of the last expiry entry, which must be applied before the next.

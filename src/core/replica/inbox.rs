@@ -74,8 +74,10 @@ pub enum Input {
     Matched(oneshot::Sender<MatchIndexes>),
     /// A request for the index and term of the last log entry.
     Last(oneshot::Sender<(LogIndex, Term)>),
-    /// A request to transfer leadership to the given member.
+    /// A request to transfer leadership to the given member, because this one should not lead.
     Transfer(MemberId),
+    /// The operator's request to make the given member the leader.
+    MoveLeader(MemberId),
     /// A request to transfer leadership to any other voter. The answer is whether that has begun.
     HandOver(oneshot::Sender<bool>),
     /// Messages to the given member are being lost.

@@ -13,7 +13,8 @@
 //!                                                              Watchers, Lessor
 //! ```
 //!
-//! `leases/` renews and expires leases, and records their remaining TTLs.
+//! `leases/` renews and expires leases, and records their remaining TTLs. `placement/` moves
+//! leadership away from a distant voter or a slow disk.
 //! `compactor.rs` removes compacted rows, `flusher.rs` makes the state durable, `reads/` orders
 //! linearizable reads, `watchers/` sends events, and `tokens.rs` holds
 //! authentication tokens. `open.rs` builds all parts from disk, on the threads of `workers.rs`.
@@ -59,7 +60,6 @@ mod history;
 mod in_memory;
 mod inbox;
 mod journal;
-mod lag;
 mod leases;
 mod marks;
 mod membership;
@@ -67,6 +67,7 @@ mod migration;
 mod open;
 mod options;
 mod peers;
+mod placement;
 mod progress;
 mod proposals;
 mod queue;
@@ -81,6 +82,8 @@ mod shared;
 mod snapshots;
 mod stall;
 mod status;
+#[cfg(test)]
+mod stepped;
 #[allow(missing_docs, reason = "no user reads it; fields and getters explain themselves")]
 pub mod stock;
 #[cfg(test)]
@@ -114,6 +117,8 @@ pub use self::open::{
 };
 pub use self::options::Options;
 pub use self::peers::{NoPeers, Peers};
+pub use self::placement::distances::{DistanceReport, RoundTrip};
+pub use self::placement::round_trips::Probe;
 pub use self::proposals::propose::PendingOutcome;
 pub use self::received::{ReceivedSnapshot, RestoredStore};
 pub use self::replica::Replica;

@@ -438,6 +438,7 @@ pub(super) fn open_with_etcd_limits(
         inbox: inbox.clone(),
         committed: Queue::new(),
         admission: ProposalAdmission::new(),
+        round_trips: Mutex::default(),
         write_meter: Meter::default(),
         pending: PendingProposals::new(),
         progress: ApplyProgress::new(applied_index, applied_term),

@@ -74,6 +74,11 @@ impl Replica {
         self.shared.history.add_first_command_checksum(self.shared.progress.applied_index());
     }
 
+    /// Returns the shortest time without a raft leader before this member campaigns.
+    pub fn election_timeout(&self) -> Duration {
+        self.shared.timings.election_timeout()
+    }
+
     /// Returns read access to the store.
     pub fn reader(&self) -> &Reader {
         &self.shared.reader
@@ -165,14 +170,21 @@ impl Replica {
     /// Returns whether a linearizable read would succeed now. It is not counted in etcd's metrics,
     /// which describe the reads of clients.
     pub async fn probe_read(&self) -> bool {
+        let Some(index) = self.probe_read_index().await else { return false };
+        self.await_applied_within(index, self.shared.timings.request_timeout).await.is_ok()
+    }
+
+    /// Returns an index that covers every write acknowledged so far; `None` without a quorum.
+    /// etcd's metrics do not count this call either.
+    pub async fn probe_read_index(&self) -> Option<LogIndex> {
         let shared = &self.shared;
-        if shared.only_member.allows_local_read(shared.progress.applied_index()) {
-            return true;
+        let applied = shared.progress.applied_index();
+        if shared.only_member.allows_local_read(applied) {
+            return Some(applied);
         }
         let (answer, index) = oneshot::channel();
         shared.inbox.push_input(Input::Probe(answer));
-        let Ok(index) = index.await else { return false };
-        self.await_applied_within(index, shared.timings.request_timeout).await.is_ok()
+        index.await.ok()
     }
 
     /// Waits like [`Replica::linearize`], but shares one wait among all reads that have arrived on
@@ -543,30 +555,6 @@ impl Replica {
         }
         if when.await.is_err() {
             tracing::debug!("the member stopped before its sizes were settled");
-        }
-    }
-
-    /// Starts a leadership transfer to the member `to`, without waiting for it.
-    pub fn transfer_leader(&self, to: MemberId) {
-        self.shared.inbox.push_input(Input::Transfer(to));
-    }
-
-    /// Transfers leadership to another voter, if this member is the leader and a voter responds.
-    /// Waits up to an election timeout for the new leader, and one more heartbeat interval to
-    /// forward the proposals that followers still send here.
-    pub async fn hand_over(&self) {
-        let shared = &self.shared;
-        let (answer, has_begun) = oneshot::channel();
-        shared.inbox.push_input(Input::HandOver(answer));
-        if has_begun.await.unwrap_or(false) {
-            let follows = || {
-                let status = shared.status.lock();
-                !status.is_leader && status.leader.is_some()
-            };
-            let patience = shared.timings.election_timeout();
-            shared.clock.timeout(patience, shared.progress.wait_until(follows)).await;
-            // The others may hear of the next leader a little later than this member.
-            shared.clock.sleep(shared.timings.heartbeat).await;
         }
     }
 

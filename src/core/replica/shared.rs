@@ -17,6 +17,7 @@ use super::journal::Journal;
 use super::leases::lessor::Lessor;
 use super::marks::ScrubState;
 use super::migration::EtcdMigrationState;
+use super::placement::round_trips::RoundTrips;
 use super::progress::ApplyProgress;
 use super::proposals::admission::ProposalAdmission;
 use super::proposals::pending::PendingProposals;
@@ -53,6 +54,7 @@ pub(super) struct ReplicaState {
     pub(super) inbox: Inbox,
     pub(super) committed: Queue<CommittedEntry>,
     pub(super) admission: ProposalAdmission,
+    pub(super) round_trips: Mutex<RoundTrips>,
     pub(super) pending: PendingProposals,
     /// The CPU time of the writer and the applier that no command has been charged for yet.
     pub(super) write_meter: Meter,

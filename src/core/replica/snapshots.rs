@@ -128,7 +128,8 @@ impl Replica {
             index: index.0,
             term: term.0,
         };
-        message.snapshot = Some(peer::Snapshot { metadata: Some(metadata), ..Default::default() });
+        message.snapshot =
+            Some(Box::new(peer::Snapshot { metadata: Some(metadata), ..Default::default() }));
         Ok(ReceivedSnapshot { message, restored: RestoredStore { store, generation, index, term } })
     }
 

@@ -124,6 +124,25 @@ impl TransportMetrics {
         }
     }
 
+    /// Returns the bytes that were sent to all peers. A snapshot counts once it has arrived.
+    pub(super) fn total_sent_bytes(&self) -> f64 {
+        let families = self.sent_bytes.collect();
+        families
+            .iter()
+            .flat_map(MetricFamily::get_metric)
+            .map(|it| it.get_counter().get_value())
+            .sum()
+    }
+
+    /// Whether a snapshot is being sent to any peer.
+    pub(super) fn is_sending_snapshot(&self) -> bool {
+        let families = self.sent_snapshots.running.collect();
+        families
+            .iter()
+            .flat_map(MetricFamily::get_metric)
+            .any(|it| it.get_gauge().get_value() > 0.0)
+    }
+
     /// Returns the metric families that have at least one time series.
     pub(super) fn gather(&self) -> Vec<MetricFamily> {
         self.registry.gather()

@@ -22,8 +22,8 @@ use kat_core::tasks::boxed;
 use kat_proto::ids::MemberId;
 use kat_proto::kat::peer::{Message, MessageType};
 
-/// The most bytes of appends and proposals that may queue for a peer. Further ones are dropped, and
-/// raft then sends one append at a time until the peer catches up.
+/// The most bytes of appends and proposals that may queue for a peer. Further ones are dropped. The
+/// peer rejects the first append after the gap, and raft then goes back to it.
 const APPEND_QUEUE_BYTES_MAX: usize = 64 << 20;
 
 /// The most bytes of other raft messages that may queue for a peer: tens of thousands of messages.
@@ -115,25 +115,31 @@ impl Peer {
         peer
     }
 
-    /// Queues a raft message for the peer. Returns false if the message is dropped.
+    /// Queues a raft message for the peer. Returns false if the peer is unreachable.
     ///
-    /// Appends and proposals may be megabytes, so they have their own stream. If that stream is not
-    /// open, they use the message stream.
+    /// Appends, proposals and the times of leases may be megabytes, so they have their own stream.
+    /// If that stream is not open, they use the message stream.
     pub(super) fn send(&self, mut message: Message) -> bool {
-        let is_large = matches!(message.r#type(), MessageType::MsgAppend | MessageType::MsgPropose);
-        let appends = if is_large { Some(&self.appends) } else { None };
-        let queues = [appends, Some(&self.messages), Some(&self.posts)];
-
-        // Only a missing connection moves the message to the next queue. A full queue drops it,
-        // and raft then slows down until the peer catches up.
-        for queue in queues.into_iter().flatten() {
-            match queue.push(message) {
+        let is_large = matches!(message.r#type(), MessageType::MsgAppend | MessageType::MsgPropose)
+            || !message.lease_times.is_empty();
+        if is_large {
+            match self.appends.push(message) {
                 Ok(()) => return true,
-                Err(PushError::Full) => return false,
+                // raft is not told: it would send again what is queued, and a peer on a thin link
+                // would get little else.
+                Err(PushError::Full) => {
+                    self.local.count_send_failure(self.id);
+                    return true;
+                }
                 Err(PushError::NoConnection(back)) => message = *back,
             }
         }
-        false
+
+        // Only a missing connection moves the message to the next queue. A full queue drops it.
+        match self.messages.push(message) {
+            Err(PushError::NoConnection(back)) => self.posts.push(*back).is_ok(),
+            pushed => pushed.is_ok(),
+        }
     }
 
     /// Whether the peer has opened its message stream to this member.

@@ -1,22 +1,34 @@
 //! Measures the round-trip time to another member, and compares the two members' clocks.
+//!
+//! The response to a probe also has the responder's own round trips, so that each member knows the
+//! distances between all of them.
 
 use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use axum::Json;
 use axum::body::Body;
+use axum::response::{IntoResponse as _, Response};
 use http::{Method, StatusCode};
 use jiff::Timestamp;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 
 use super::local::LocalMember;
 use super::outgoing::PEER_IDLE_TIMEOUT;
 use super::urls::PeerUrls;
+use kat_core::replica::{DistanceReport, Probe};
 use kat_core::tasks::next_check;
 use kat_proto::ids::MemberId;
 
 /// The interval between probes of a peer, as in etcd.
 const PROBE_EVERY: Duration = Duration::from_secs(4);
+
+/// The pause after a probe that has failed, so that the return of a peer is noticed soon.
+const PROBE_RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// The rate of traffic to all peers from which a probe may queue behind it: 4 Mbit/s.
+const LOADED_BYTES_PER_SECOND: f64 = 500_000.0;
 
 /// A peer probe that takes longer than this duration is repeated on the now open connection, so
 /// that the TCP and TLS handshakes do not count as round-trip time.
@@ -34,12 +46,30 @@ fn smooth_round_trip(smoothed: Duration, round_trip: Duration) -> Duration {
 }
 
 /// The JSON response of `/raft/probing`.
-#[derive(Deserialize)]
+#[derive(Serialize, Deserialize)]
 struct ProbeResponse {
     #[serde(rename = "OK")]
     is_ok: bool,
     #[serde(rename = "Now")]
     now: String,
+    /// The responder's member ID, and its report.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    kat: Option<(u64, DistanceReport)>,
+}
+
+/// The result of one probe.
+#[derive(Debug)]
+pub(super) struct Probed {
+    round_trip: Duration,
+    /// The difference between the two members' clocks.
+    drift: Duration,
+    report: Option<(u64, DistanceReport)>,
+}
+
+/// Returns the response of `/raft/probing`: the current time, and this member's round trips.
+pub(super) fn probe_response(local: Option<&LocalMember>) -> Response {
+    let kat = local.map(|local| (local.id().0, local.replica.distance_report()));
+    Json(ProbeResponse { is_ok: true, now: Timestamp::now().to_string(), kat }).into_response()
 }
 
 /// Probes a peer periodically, records the round-trip time, and warns about clock drift.
@@ -52,21 +82,30 @@ pub(super) async fn probe_periodically(
     let seconds = local.metrics.round_trips.with_label_values(&[&id]);
     let mut was_apart = false;
     let mut smoothed = Duration::ZERO;
+    let mut sent_before = (Instant::now(), local.metrics.total_sent_bytes());
 
     loop {
         // A slow probe may have included a handshake, so a second one runs on the open connection.
-        let probed = probe_once(&local, &urls).await;
-        let mut shortest = probed.as_ref().ok().map(|(round_trip, _)| *round_trip);
-        if shortest > Some(SLOW_PROBE_THRESHOLD)
-            && let Ok((again, _)) = probe_once(&local, &urls).await
+        let mut probed = probe_once(&local, &urls).await;
+        if let Ok(first) = &mut probed
+            && first.round_trip > SLOW_PROBE_THRESHOLD
+            && let Ok(again) = probe_once(&local, &urls).await
+            && again.round_trip < first.round_trip
         {
-            shortest = shortest.min(Some(again));
+            *first = again;
         }
-        // The replica estimates a commit's round trip from this; `None` reports a failed probe.
-        local.replica.on_probed(member, shortest);
 
-        match probed {
-            Ok((round_trip, drift)) => {
+        let sent = local.metrics.total_sent_bytes();
+        let (since, before) = std::mem::replace(&mut sent_before, (Instant::now(), sent));
+        let is_under_load = sent - before > LOADED_BYTES_PER_SECOND * since.elapsed().as_secs_f64()
+            || local.metrics.is_sending_snapshot();
+
+        let pause = match probed {
+            Ok(Probed { round_trip, drift, report }) => {
+                // Another member may have taken over the address.
+                let report = report.filter(|(id, _)| *id == member.0).map(|(_, report)| report);
+                local.replica.on_probed(member, Some(Probe { round_trip, is_under_load, report }));
+
                 smoothed = smooth_round_trip(smoothed, round_trip);
                 seconds.observe(smoothed.as_secs_f64());
 
@@ -84,21 +123,21 @@ pub(super) async fn probe_periodically(
                     );
                 }
                 was_apart = is_apart;
+                PROBE_EVERY
             }
             Err(error) => {
                 tracing::debug!("remote-peer-id" = id, %error, "a member does not answer");
+                local.replica.on_probed(member, None);
+                PROBE_RETRY_DELAY
             }
-        }
+        };
 
-        next_check(PROBE_EVERY).await;
+        next_check(pause).await;
     }
 }
 
-/// Probes a peer once, and returns the round-trip time and the clock drift.
-pub(super) async fn probe_once(
-    local: &LocalMember,
-    urls: &PeerUrls,
-) -> io::Result<(Duration, Duration)> {
+/// Probes a peer once.
+pub(super) async fn probe_once(local: &LocalMember, urls: &PeerUrls) -> io::Result<Probed> {
     let url = urls.current_url().ok_or_else(|| io::Error::other("the member has no peer URLs"))?;
 
     let begin = Instant::now();
@@ -117,7 +156,7 @@ pub(super) async fn probe_once(
     // The peer read its clock about halfway through the round trip.
     let here = Timestamp::now() - round_trip / 2;
     let there: Timestamp = health.now.parse().map_err(io::Error::other)?;
-    Ok((round_trip, here.duration_since(there).unsigned_abs()))
+    Ok(Probed { round_trip, drift: here.duration_since(there).unsigned_abs(), report: health.kat })
 }
 
 #[cfg(test)]

@@ -7,8 +7,6 @@ use axum::response::Response;
 use axum::routing::{any, get, post};
 use http::header::CONTENT_TYPE;
 use http::{HeaderMap, StatusCode};
-use jiff::Timestamp;
-use serde_json::json;
 use tower::ServiceExt as _;
 
 use super::agreement;
@@ -19,6 +17,7 @@ use super::identity::{self, APPLIED_INDEX_HEADER, CLUSTER_ID_HEADER};
 use super::lease_routes::{serve_lease_renewal, serve_time_to_live};
 use super::local::{REMOVED_MEMBER_MESSAGE, add_response_identity};
 use super::members::encode;
+use super::probe::probe_response;
 use super::proof;
 use super::query;
 use super::raft_routes::{admit_peer_request, read_body, serve_posted_message, serve_raft_stream};
@@ -168,10 +167,8 @@ async fn serve_unknown_path(State(transport): State<Transport>, headers: HeaderM
     tonic::Status::failed_precondition(text).into_http()
 }
 
-/// Serves `/raft/probing` with the current time, so that peers can measure round trips and drift.
-async fn serve_probe() -> Response {
-    let body = json!({ "OK": true, "Now": Timestamp::now().to_string() });
-    respond(StatusCode::OK, JSON_CONTENT_TYPE, body.to_string())
+async fn serve_probe(State(transport): State<Transport>) -> Response {
+    probe_response(transport.local_member().ok().as_deref())
 }
 
 async fn serve_peer_hashes(State(transport): State<Transport>, headers: HeaderMap) -> String {

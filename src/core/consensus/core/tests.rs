@@ -128,7 +128,7 @@ fn store(index: u64) -> peer::Message {
     let metadata = peer::SnapshotMetadata { conf_state: Some(conf_state), index, term: 2 };
     let snapshot = peer::Snapshot { metadata: Some(metadata), ..Default::default() };
     let kind = peer::MessageType::MsgSnapshot.into();
-    peer::Message { r#type: kind, snapshot: Some(snapshot), ..heartbeat(2, 0) }
+    peer::Message { r#type: kind, snapshot: Some(Box::new(snapshot)), ..heartbeat(2, 0) }
 }
 
 #[test]

@@ -47,6 +47,8 @@ fn every_field_of_a_message_reaches_raft_and_comes_back() {
         context: "read".into(),
         deprecated_priority: 12,
         priority: 13,
+        is_chosen: false,
+        lease_times: Vec::new(),
     };
     assert_eq!(message_from_raft(message_to_raft(sent.clone()).unwrap()), sent);
 }
@@ -59,7 +61,7 @@ fn every_field_of_a_snapshot_reaches_raft_and_comes_back() {
 
     let mut converted = message_to_raft(message(MsgSnapshot, 1, 2, 4)).unwrap();
     converted.set_snapshot(snapshot_to_raft(snapshot.clone()));
-    assert_eq!(message_from_raft(converted).snapshot, Some(snapshot));
+    assert_eq!(message_from_raft(converted).snapshot, Some(Box::new(snapshot)));
 }
 
 #[test]

@@ -4,7 +4,7 @@ use raft::ReadOnlyOption;
 
 use super::cluster::{Cluster, ELECTION_TICKS, Member, OPTIONS, append, message};
 use crate::consensus::turn::parse_read_index_context;
-use crate::consensus::{Options, ReadReady, Role};
+use crate::consensus::{Options, Placement, ReadReady, Role};
 use kat_proto::ids::{LogIndex, MemberId, Term};
 use kat_proto::kat::peer::MessageType::{MsgHeartbeat, MsgReadIndexResp, MsgSnapshot};
 use kat_proto::kat::peer::{self, Message};
@@ -127,7 +127,7 @@ fn a_member_takes_one_snapshot_at_a_time_and_does_not_campaign_meanwhile() {
         let members = peer::ConfState { voters: vec![1, 2, 3], ..<_>::default() };
         let metadata = peer::SnapshotMetadata { conf_state: Some(members), index, term: 2 };
         let snapshot = peer::Snapshot { metadata: Some(metadata), ..<_>::default() };
-        Message { snapshot: Some(snapshot), ..message(MsgSnapshot, 1, to, 3) }
+        Message { snapshot: Some(Box::new(snapshot)), ..message(MsgSnapshot, 1, to, 3) }
     };
     let mut follower = Member::new(2, 3, &OPTIONS);
     assert!(!follower.core.restore(snapshot(3, 20), 5));
@@ -142,4 +142,27 @@ fn a_member_takes_one_snapshot_at_a_time_and_does_not_campaign_meanwhile() {
     assert_eq!(crate::consensus::generation(&*follower.engine).unwrap(), 5);
     assert!(!follower.core.restore(snapshot(2, 10), 6), "it has that entry already");
     assert!(follower.core.restore(snapshot(2, 30), 6));
+}
+
+#[test]
+fn a_distant_follower_campaigns_one_election_timeout_later() {
+    let mut cluster = Cluster::new(3);
+    cluster.core(3).set_placement(Placement { is_distant: true, ..Placement::default() });
+    let ticks = [2, 3].map(|id| cluster.member(id).ticks_until_campaign());
+    assert_eq!(ticks, [Some(ELECTION_TICKS), Some(2 * ELECTION_TICKS)]);
+}
+
+#[test]
+fn a_well_placed_voter_is_the_successor_while_it_keeps_up() {
+    let mut cluster = Cluster::new(3);
+    assert_eq!(cluster.core(1).successor(), Some(MemberId(3)));
+    let best_successors = vec![MemberId(2)];
+    cluster.core(1).set_placement(Placement { best_successors, is_distant: false });
+    assert_eq!(cluster.core(1).successor(), Some(MemberId(2)));
+
+    cluster.isolated = vec![2];
+    cluster.propose(b"a");
+    cluster.tick(1, 2 * ELECTION_TICKS);
+    assert!(!cluster.core(1).keeps_up(MemberId(2)) && cluster.core(1).keeps_up(MemberId(3)));
+    assert_eq!(cluster.core(1).successor(), Some(MemberId(3)));
 }

@@ -92,12 +92,21 @@ struct Lease {
     /// The time of the lease's next checkpoint: its key in `checkpoints_due`, if it is listed
     /// there.
     checkpoint_due: Duration,
+    /// The last term in which this member has seen the lease granted, or has renewed it.
+    started_in: Term,
 }
 
 impl Lease {
     fn new(ttl: i64, recorded: i64) -> Lease {
         let never = Duration::ZERO;
-        Lease { ttl, recorded, deadline: never, due: never, checkpoint_due: never }
+        Lease {
+            ttl,
+            recorded,
+            deadline: never,
+            due: never,
+            checkpoint_due: never,
+            started_in: Term(0),
+        }
     }
 
     fn expiry_key(&self, id: LeaseId) -> ExpiryKey {
@@ -241,6 +250,36 @@ impl Lessor {
         inner.schedule_all_checkpoints();
     }
 
+    /// Returns the remaining times of at most `max` leases, short TTLs first. Leases that were
+    /// returned for revocation are left out.
+    pub(super) fn remaining_times(&self, now: Duration, max: usize) -> Vec<(LeaseId, Duration)> {
+        let (inner, now) = self.lock_with_lease_time(now);
+        let pending = inner.due.iter().filter(|(_, due, id)| inner.leases[id].deadline == *due);
+        pending.take(max).map(|(_, due, id)| (*id, due.saturating_sub(now))).collect()
+    }
+
+    /// Lets leases expire within the given times, unless they were granted or renewed in this term.
+    pub(super) fn shorten_inherited(
+        &self,
+        times: impl Iterator<Item = (LeaseId, Duration)>,
+        now: Duration,
+    ) {
+        let (mut inner, now) = self.lock_with_lease_time(now);
+        let inner = &mut *inner;
+        for (id, left) in times {
+            let deadline = now.saturating_add(left);
+            if let Some(lease) = inner.leases.get_mut(&id)
+                && lease.started_in < inner.term
+                && deadline < lease.deadline
+            {
+                inner.due.remove(&lease.expiry_key(id));
+                lease.deadline = deadline;
+                lease.due = deadline;
+                inner.due.insert(lease.expiry_key(id));
+            }
+        }
+    }
+
     /// Stops tracking lease deadlines, because this member is no longer the leader.
     pub fn demote(&self) {
         let mut inner = self.inner.lock();
@@ -312,6 +351,7 @@ impl Lessor {
         inner.due.remove(&lease.expiry_key(id));
         lease.deadline = now.saturating_add(ttl_to_duration(lease.ttl));
         lease.due = lease.deadline;
+        lease.started_in = inner.term;
         inner.due.insert(lease.expiry_key(id));
 
         let ttl = lease.ttl;
@@ -370,7 +410,7 @@ impl LessorState {
 
     fn add_lease(&mut self, id: LeaseId, ttl: i64, now: Duration) {
         self.remove_lease(id);
-        let mut lease = Lease::new(ttl, 0);
+        let mut lease = Lease { started_in: self.term, ..Lease::new(ttl, 0) };
         if self.leads {
             lease.deadline = now.saturating_add(ttl_to_duration(ttl));
             lease.due = lease.deadline;

@@ -13,9 +13,6 @@
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use parking_lot::Mutex;
-
-use super::round_trips::RoundTripSamples;
 use crate::budget;
 use crate::consensus::UNCOMMITTED_BYTES_MAX;
 use crate::replica::clock::Clock;
@@ -51,7 +48,6 @@ const WAITING_CALL_BYTES_MAX: usize = 512 << 20;
 pub(in crate::replica) struct ProposalAdmission {
     small: ProposalLane,
     large: ProposalLane,
-    pub(super) round_trips: Mutex<RoundTripSamples>,
     /// The target limit on the cost of small proposals in flight, from the round-trip time.
     /// `proven` is the cost that has completed recently.
     wanted: AtomicU64,
@@ -91,7 +87,6 @@ impl ProposalAdmission {
                 scale_to_memory_limit(LARGE_LANE_WINDOW_COST),
                 LARGE_LANE_RESERVE_COST,
             )),
-            round_trips: Mutex::default(),
             wanted: 0.into(),
             proven: 0.into(),
         }
@@ -100,7 +95,7 @@ impl ProposalAdmission {
     /// Sets the target limit on small proposals in flight from the round-trip time of a commit. The
     /// limits of all `voters` together must fit into two thirds of raft's limit on uncommitted
     /// bytes, above which raft drops proposals, and must leave room for large proposals.
-    pub(super) fn set_commit_round_trip(&self, round_trip: Duration, voters: usize) {
+    pub(in crate::replica) fn set_commit_round_trip(&self, round_trip: Duration, voters: usize) {
         let millis = u32::try_from(round_trip.as_millis()).unwrap_or(u32::MAX);
         let wanted = (SMALL_LANE_WINDOW_COST / BASE_ROUND_TRIP_MILLIS).saturating_mul(millis);
 

@@ -9,4 +9,3 @@ pub(super) mod batches;
 pub(super) mod forwarded;
 pub(super) mod pending;
 pub(super) mod propose;
-mod round_trips;

@@ -2,7 +2,6 @@
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
-use std::time::Duration;
 
 use prost::Message;
 use tokio::runtime::Handle;
@@ -14,7 +13,6 @@ use crate::replica::flush_lag;
 use crate::replica::replica::Replica;
 use crate::store::{Caller, Request};
 use crate::tasks::boxed;
-use kat_proto::ids::MemberId;
 
 /// The future of a proposal's outcome. Dropping it does not withdraw a proposal that raft has.
 pub struct PendingOutcome {
@@ -23,18 +21,6 @@ pub struct PendingOutcome {
 }
 
 impl Replica {
-    /// Records the round-trip time of a probe to another member; `None` if the probe has failed.
-    pub fn on_probed(&self, member: MemberId, round_trip: Option<Duration>) {
-        let admission = &self.shared_state().admission;
-        let voters = self.reader().voters();
-        let mut round_trips = admission.round_trips.lock();
-        round_trips.record_sample(member, round_trip);
-        admission.set_commit_round_trip(
-            round_trips.estimate_commit_round_trip(&voters, self.status().leader),
-            voters.len(),
-        );
-    }
-
     /// Queues a proposal without admission control, and returns the receiver of its outcome. The
     /// receiver gets no answer only if the member crashes.
     ///

@@ -74,7 +74,7 @@ pub fn begin_compatible(engines: &Engines) {
 /// `None` unless the member is in an unfinished migration from etcd.
 pub fn export(replica: &Replica, message: &mut peer::Message) -> Option<Vec<u8>> {
     let written = replica.reader().export_for_etcd(|view| {
-        message.snapshot = Some(view.raft_snapshot());
+        message.snapshot = Some(Box::new(view.raft_snapshot()));
         Vec::new()
     });
     written.ok()

@@ -237,9 +237,7 @@ impl Maintenance for MaintenanceService {
             return Err(status::BAD_LEADER_TRANSFEREE.into());
         }
 
-        if target != replica.identity().member {
-            replica.transfer_leader(target);
-        }
+        replica.move_leader(target);
         while replica.status().leader != Some(target) {
             tokio::time::sleep(LEADER_TRANSFER_POLL_INTERVAL).await;
         }

@@ -101,7 +101,7 @@ fn write_store_chunks(
             // The closure gets the state that is exported, so that the message describes the same
             // state, and returns the writer for the database.
             let written = reader.export_for_etcd(|view| {
-                message.snapshot = Some(view.raft_snapshot());
+                message.snapshot = Some(Box::new(view.raft_snapshot()));
                 write_length_prefixed(&message, &mut splitter.chunk);
                 splitter
             });

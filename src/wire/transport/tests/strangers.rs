@@ -336,7 +336,7 @@ async fn a_message_that_takes_far_more_memory_than_bytes_is_refused() {
     let to = nodes[0].id().0;
     let head = Message { r#type: kind, from: 2, to, term: 1, ..Message::default() };
     let entries = Message { entries: vec![Entry::default(); 200_000], ..head.clone() };
-    let snapshot = Message { snapshot: Some(Snapshot::default()), ..head };
+    let snapshot = Message { snapshot: Some(Box::<Snapshot>::default()), ..head };
     for message in [entries, snapshot] {
         let (status, text) = send(&nodes[0], headers.clone(), message.encode_to_vec()).await;
         assert_eq!(status, StatusCode::BAD_REQUEST, "{text}");

@@ -205,3 +205,24 @@ fn leases_expire_on_a_machine_that_is_always_late() {
     (100..=220).for_each(|second| lessor.on_tick(s(second), HEARTBEAT));
     assert_eq!(expired(&lessor, s(220)), [1]);
 }
+
+#[test]
+fn the_time_of_the_former_leader_shortens_only_a_lease_that_is_untouched() {
+    let lessor = Lessor::new(vec![(LeaseId(1), 10, 0), (LeaseId(2), 20, 0), (LeaseId(3), 30, 0)]);
+    lessor.on_term_changed(Term(1), Term(2));
+    // The applier may get further than the first entry of the term before the promotion.
+    let granted_again = [LeaseChange::Ended(LeaseId(3)), LeaseChange::Granted(LeaseId(3), 30)];
+    lessor.on_applied(&granted_again, s(100));
+    lessor.promote(s(100), s(0));
+    lessor.renew(LeaseId(2), s(100));
+
+    for left in [4, 9] {
+        lessor.shorten_inherited((1..=4).map(|id| (LeaseId(id), s(left))), s(101));
+    }
+    let expected = [(1, 4), (2, 19), (3, 29)].map(|(id, left)| (LeaseId(id), s(left)));
+    assert_eq!(lessor.remaining_times(s(101), 10), expected);
+
+    // The next leader may find a new lease with the id of one that is being revoked.
+    assert_eq!(expired(&lessor, s(105)), [1]);
+    assert_eq!(lessor.remaining_times(s(105), 1), [(LeaseId(2), s(15))]);
+}

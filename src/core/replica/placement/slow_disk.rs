@@ -10,7 +10,7 @@ const LAGGING_TICKS_MAX: u32 = 10;
 
 /// The cooldown, in ticks, after a leadership transfer for a slow disk: five minutes. If all disks
 /// are slow at times, leadership must not keep moving, because each new leader renews all leases. A
-/// disk that hangs has no such cooldown (`watchdog.rs`).
+/// disk that hangs has no such cooldown (`replica/watchdog.rs`).
 const LEADER_TRANSFER_COOLDOWN_TICKS: u32 = 3000;
 
 /// Detects a slow log disk: each tick compares the leader's written index with the commit index.
