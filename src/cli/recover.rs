@@ -16,6 +16,7 @@ use kat_ops::recovery::{Rejoin, examine_member, join_command};
 use kat_server::dropin::InstalledMember;
 use kat_server::errors::Failure;
 use kat_server::log::printable;
+use kat_server::member::status::facts::Role;
 use kat_server::member::{RevisionChoice, check_revision_flags};
 
 const EXAMPLES: &str = "Examples:
@@ -26,7 +27,7 @@ const EXAMPLES: &str = "Examples:
 const WHAT_IS_LOST: &str = "
 Recovery keeps what this member has, and removes all other members permanently.
 What only they have is lost: choose the member whose store has the highest term and, of
-those with the same term, the highest index. The time of the last write says nothing.
+those with the same term, the highest index. Do not choose by the time of the last write.
 The revision is raised and the history is compacted, so watchers list their keys again.";
 
 const INTERRUPTED: &str = "run the same command again; until then, the member may refuse to start";
@@ -53,6 +54,9 @@ pub(crate) struct RecoverArgs {
     /// Add this drop-in member to the cluster at a client URL instead, and set its data aside
     #[arg(long, value_name = "URL", conflicts_with = "allow_older")]
     join: Option<String>,
+    /// With --join: stay a learner, which receives all data and never votes
+    #[arg(long, requires = "join")]
+    learner: bool,
     #[command(flatten)]
     member: MemberArgs,
 }
@@ -61,7 +65,7 @@ pub(crate) struct RecoverArgs {
 pub(crate) fn run(args: &RecoverArgs, global: &GlobalArgs) -> Result<(), Failure> {
     let confirmed = args.confirm.as_deref();
     if let Some(url) = &args.join {
-        return block_on(join_member(&args.member.require(global)?, url, confirmed, args.dry_run))?;
+        return block_on(join_member(&args.member.require(global)?, url, args))?;
     }
     let revision = check_revision_flags(args.above_revision, args.bump_revision)?;
     match args.member.select(global, confirmed)? {
@@ -128,11 +132,10 @@ async fn recover_member(
 async fn join_member(
     member: &InstalledMember,
     url: &str,
-    confirmed: Option<&str>,
-    dry_run: bool,
+    args: &RecoverArgs,
 ) -> Result<(), Failure> {
     print_member(member);
-    if !dry_run {
+    if !args.dry_run {
         await_stopped(member).await?;
     }
 
@@ -146,13 +149,17 @@ async fn join_member(
     }
 
     print("\nThis member gets the data of that cluster. Its own data is set aside.");
-    print("It gets its vote when it has started, and has caught up.");
-    if dry_run {
+    let role = if args.learner { Role::Learner } else { Role::Voter };
+    print(match role {
+        Role::Voter => "It gets its vote when it has started, and has caught up.",
+        Role::Learner => "It stays a learner, and never votes.",
+    });
+    if args.dry_run {
         return Ok(());
     }
 
-    confirm_member(confirmed, member, async || read_line()).await?;
-    let old = unless_interrupted(rejoin.carry_out(), INTERRUPTED).await?;
+    confirm_member(args.confirm.as_deref(), member, async || read_line()).await?;
+    let old = unless_interrupted(rejoin.carry_out(role), INTERRUPTED).await?;
     print_next_step(member, old.as_deref());
     Ok(())
 }

@@ -220,6 +220,47 @@ fn a_majority_that_returns_after_a_recovery_stops_and_joins(hosts: &mut Hosts) {
     until("all vote", || hosts.status(0).contains("3 of 3 voters up").then_some(()));
 }
 
+in_every_mode!(a_standby_reports_its_lag_and_takes_over, 2);
+fn a_standby_reports_its_lag_and_takes_over(hosts: &mut Hosts) {
+    const STANDBY: usize = 2;
+    let lag = |hosts: &Hosts, at| -> Option<u64> {
+        let status = hosts.status(at);
+        let line = status.lines().find(|line| line.starts_with("Learner"))?;
+        line.strip_suffix("s behind")?.rsplit(' ').next()?.parse().ok()
+    };
+    hosts.add_learner();
+    hosts.put(0, "early");
+    until("the standby is current", || lag(hosts, STANDBY).filter(|lag| *lag == 0));
+    let record = hosts.data_dir(STANDBY).join("member/newest-write.json");
+    until("the standby dates its data", || record.exists().then_some(()));
+    until("a node saves a backup", || {
+        hosts.backups(STANDBY).is_none_or(|list| list.contains("node-c")).then_some(())
+    });
+
+    // The leader measures a standby that is down.
+    hosts.stop(STANDBY);
+    let seen = hosts.put(0, "v");
+    until("the lag grows", || lag(hosts, 0).filter(|lag| *lag >= 4));
+    hosts.start(STANDBY);
+    until("the standby catches up", || lag(hosts, STANDBY).filter(|lag| *lag == 0));
+
+    // The stop of the standby does not make its data look newer.
+    (0..2).for_each(|at| hosts.stop(at));
+    until("the standby is cut off", || lag(hosts, STANDBY).filter(|lag| *lag >= 8));
+    hosts.stop(STANDBY);
+    let printed = hosts.recover(STANDBY).unwrap();
+    let store = printed.lines().find(|line| line.starts_with("Store")).unwrap();
+    let age = store.rsplit_once('(').unwrap().1;
+    let seconds = age.strip_suffix("s ago)").map(|seconds| seconds.parse::<u64>().unwrap());
+    assert!(seconds.is_none_or(|seconds| seconds >= 5), "{printed}");
+
+    hosts.start(STANDBY);
+    assert_eq!(hosts.get(STANDBY), "v");
+    assert!(hosts.put(STANDBY, "recovered") > seen + 1);
+    (0..2).for_each(|at| hosts.start(at));
+    (0..2).for_each(|at| assert_has(&hosts.await_end(at), "KAT-E0509"));
+}
+
 in_every_mode!(a_majority_that_returns_after_a_restore_stops, 3);
 fn a_majority_that_returns_after_a_restore_stops(hosts: &mut Hosts) {
     let (file, _) = hosts.save_and_overwrite();

@@ -51,6 +51,16 @@ groups:
           summary: "{{ $labels.instance }} is up, but does not catch up with the raft log"
           description: "Check its free disk space and its log."
 
+      # By job: the raft leader also reports a learner that Prometheus cannot reach.
+      - alert: KatLearnerBehind
+        expr: max by (job) (kat_learner_lag_seconds) > 30
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "A learner of {{ $labels.job }} is {{ $value | humanizeDuration }} behind"
+          description: "A recovery from it would lose the writes of that time. `kat-agent status`
+            names it. Check its link and its disk."
+
       # The first part uses the nodes' own status. The second counts the voters that have a leader
       # and are not behind. Voters are all members except the targets that were learners at their
       # last scrape.

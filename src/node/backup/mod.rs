@@ -1,7 +1,7 @@
 //! A node's backups: it saves them on a schedule, lists them, and deletes old ones.
 //!
 //! - A backup is a snapshot in etcd's format, so `etcdutl` can read it.
-//! - Each voter backs up its local store. This needs no other member, no leader and no free quota.
+//! - Each node backs up its local store. This needs no other member, no leader and no free quota.
 //! - A file gets its final name only after it is written, synced and verified. A file with any
 //!   other name is not a backup.
 //!

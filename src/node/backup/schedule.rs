@@ -1,4 +1,4 @@
-//! Backs up a voter's store periodically, and deletes old backups.
+//! Backs up a node's store periodically, and deletes old backups.
 //!
 //! - The delay before the first backup depends on the age of the newest backup, so that restarts do
 //!   not postpone backups.
@@ -164,7 +164,6 @@ async fn attempt_backup(local: &NodeContext, earlier: &mut SchedulerState) -> bo
             tracing::debug!("the store has not changed since the last backup");
             newest
         }
-        Ok(BackupOutcome::NoVoter) => return false,
         Ok(BackupOutcome::Postponed) => {
             let why = SnapshotPostponed.to_string();
             tracing::info!(event = "backup_postponed", why, "A backup is postponed by a minute");
@@ -254,9 +253,9 @@ fn claim_if_configured(paths: &Paths, directory: &Path, owner: &BackupOwner) {
 /// reports its start time, so that an overdue first backup shows too.
 fn add_backup_gauges(local: &NodeContext) {
     let interval = 60 * i64::from(local.config.spec.backup_interval_minutes);
-    let NodeContext { replica, memory, api, .. } = local.clone();
+    let NodeContext { memory, api, .. } = local.clone();
     api.add_gauges(move || {
-        if interval == 0 || !replica.reader().voters().contains(&replica.identity().member) {
+        if interval == 0 {
             return Vec::new();
         }
 
@@ -311,8 +310,6 @@ struct VerifiedBackup {
 enum BackupOutcome {
     Saved(VerifiedBackup),
     Unchanged(VerifiedBackup),
-    /// A learner has no backups: its store may be far behind.
-    NoVoter,
     /// The backup was postponed: it would keep deleted rows whose space the store needs.
     Postponed,
 }
@@ -361,10 +358,6 @@ impl BackupAttempt {
     /// Saves a backup unless the newest one matches the store, and then applies the retention
     /// policy.
     fn run(&self, earlier: &mut SchedulerState) -> Result<BackupOutcome, Report> {
-        if !self.replica.reader().voters().contains(&self.replica.identity().member) {
-            return Ok(BackupOutcome::NoVoter);
-        }
-
         // The first check keeps the directory from being created while its disk is missing. The
         // second one holds it open, now that it exists.
         let failed = |why: io::Error| cannot_write(&self.directory, &why);

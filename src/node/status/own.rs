@@ -149,7 +149,7 @@ async fn with_node_facts(local: NodeContext, facts: NodeFacts) -> NodeFacts {
         certificate_days: spec.cert_lifetime_days,
         backup: findings.backup,
         backed_up: findings.backed_up,
-        backup_interval_minutes: if is_voter { Some(spec.backup_interval_minutes) } else { None },
+        backup_interval_minutes: Some(spec.backup_interval_minutes),
         kat_leader,
         peer_urls: local.location.peer_urls(),
         listen_address: Some(local.location.current_config().address.ip),

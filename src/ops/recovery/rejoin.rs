@@ -21,6 +21,7 @@ use kat_proto::etcdserverpb::{
 use kat_server::data_dir::{DataDir, MemberFile, Scope};
 use kat_server::dropin::{InstalledMember, record_spent_force_flag};
 use kat_server::errors::{Kind, Report, disk};
+use kat_server::member::status::facts::Role;
 use kat_server::member::{NamedMembers, write_empty_member};
 use kat_wire::net::connection::{is_denied, is_unidentified};
 
@@ -86,7 +87,8 @@ impl<'a> Rejoin<'a> {
     }
 
     /// Adds the member, replaces its files, and returns the directory that keeps the old ones.
-    pub async fn carry_out(self) -> Result<Option<DataDir>, Report> {
+    /// `role` is the one that the member is to have when it has caught up.
+    pub async fn carry_out(self, role: Role) -> Result<Option<DataDir>, Report> {
         let claimed = ClaimedDir::lock(self.member)?;
         let staged = self.member.data_dir.stage(Scope::Member)?;
         let mut members = NamedMembers::new();
@@ -97,8 +99,10 @@ impl<'a> Rejoin<'a> {
         }
 
         write_empty_member(&staged, &self.member.join_origin(members).await?)?;
-        let marker = staged.member().file(MemberFile::PromotionDue);
-        synced::write(&marker, b"", 0o600).map_err(|why| disk("write", &marker, &why))?;
+        if role == Role::Voter {
+            let marker = staged.member().file(MemberFile::PromotionDue);
+            synced::write(&marker, b"", 0o600).map_err(|why| disk("write", &marker, &why))?;
+        }
         record_spent_force_flag(&staged.member(), self.member.options.force_new_cluster)?;
         staged.install(Some(claimed.owner)).inspect(|_| self.member.occupy_wal_dir())
     }

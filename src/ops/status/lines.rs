@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::migration::{self, MigrationPhase};
+use super::sites;
 use super::tally::is_responding_voter;
 use kat_server::member::status::facts::NodeFacts;
 use kat_server::member::status::{Line, Program, Row};
@@ -13,6 +14,8 @@ const UNMERGED_HEADINGS: [&str; 2] = ["Archive", "Kept"];
 /// Returns the lines that `kat-agent status` prints below the table of members.
 pub(super) fn footer_lines(rows: &[Row], phase: Option<MigrationPhase>) -> Vec<Line> {
     let mut lines = phase.map(|phase| migration::migration_lines(rows, phase)).unwrap_or_default();
+    lines.extend(sites::learners_line(rows));
+    lines.extend(sites::round_trips_line(rows));
     lines.extend(merged_member_lines(rows));
     lines.extend(storage_format_line(rows));
     lines.extend(no_backups_line(rows));

@@ -10,10 +10,10 @@
 //! the healthy voters are counted (`tally.rs`), and the problems are listed: general ones
 //! (`problems.rs`), quorum (`voters.rs`), address changes (`moved.rs`), the CA (`authority.rs`),
 //! client certificates (`certificates.rs`), disk space (`room.rs`), a full store (`full.rs`),
-//! quotas of prefixes (`quotas.rs`), `archive_keys.rs` and `endpoints.rs`. `merge.rs` states each
-//! problem once. `migration.rs` describes a migration from etcd, and `setup.rs` chooses the advice.
-//! `fix.rs` makes its commands ready to paste. All of them work on one `Row` for each member;
-//! `lines.rs` and `json.rs` present the rows.
+//! quotas of prefixes (`quotas.rs`), distances and learners (`sites.rs`), `archive_keys.rs` and
+//! `endpoints.rs`. `merge.rs` states each problem once. `migration.rs` describes a migration from
+//! etcd, and `setup.rs` chooses the advice. `fix.rs` makes its commands ready to paste. All of them
+//! work on one `Row` for each member; `lines.rs` and `json.rs` present the rows.
 //!
 //! - If the status reports N tolerated failures, writes continue after any N nodes stop.
 //! - The status needs no quorum: it combines the state of the members that respond.
@@ -36,6 +36,7 @@ mod quotas;
 mod remote;
 mod room;
 mod setup;
+mod sites;
 mod tally;
 mod verdict;
 mod voters;

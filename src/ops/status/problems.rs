@@ -8,9 +8,11 @@ use jiff::Timestamp;
 use super::certificates::overdue_threshold_seconds;
 use super::setup::ClusterSetup;
 use super::verdict::Verdict;
-use super::{archive_keys, authority, certificates, full, merge, moved, quotas, room, voters};
+use super::{
+    archive_keys, authority, certificates, full, merge, moved, quotas, room, sites, voters,
+};
 use kat_proto::units::{duration, size};
-use kat_server::member::status::facts::{Alarm, Health, NodeFacts, Role};
+use kat_server::member::status::facts::{Alarm, Health, NodeFacts};
 use kat_server::member::status::{Diagnosis, DiagnosisKind, Fix, Part, Row, Sentence, Survey};
 
 /// The advice for a disk that is nearly full.
@@ -26,8 +28,6 @@ const STARTUP_GRACE_SECONDS: u64 = 120;
 /// The fix shown instead of `etcdctl alarm disarm` while that command would also clear `CORRUPT`.
 const RESOLVE_CORRUPT_FIRST_HINT: &str =
     "first resolve the alarm CORRUPT, and ask again: a disarm clears both";
-/// The lag, in log entries, above which a learner is reported as not caught up.
-const LEARNER_LAG_ENTRIES_MAX: u64 = 100;
 
 /// Computes a cluster's health and problems from a survey (the status reports of its members).
 /// `cluster` and `uid` are the cluster's name and UID.
@@ -66,7 +66,8 @@ fn find_all_problems(status: &Verdict) -> Vec<Diagnosis> {
         found.extend(slow_disk_problem(facts, setup));
     }
     found.extend(up.clone().filter_map(|node| clock_skew_problem(node, &status.seen_by)));
-    found.extend(up.clone().filter_map(lagging_learner_problem));
+    found.extend(up.clone().filter_map(sites::lagging_learner_problem));
+    found.extend(sites::short_timeout_problem(rows, setup));
     found.extend(up.filter_map(unfinished_join_problem));
     found.extend(status.nodes.iter().filter_map(overdue_backup_problem));
     found
@@ -203,17 +204,6 @@ fn clock_skew_problem(node: &Row, seen_by: &str) -> Option<Diagnosis> {
     let text = Sentence::new("the clock of {} is {} {} that of {}", values);
     let fix = "set the wrong one: timedatectl set-ntp true";
     Some(Diagnosis::new(DiagnosisKind::Clock, Health::Ok, text, fix))
-}
-
-fn lagging_learner_problem(node: &Row) -> Option<Diagnosis> {
-    let lag = node.lag?;
-    if node.role != Role::Learner || lag <= LEARNER_LAG_ENTRIES_MAX {
-        return None;
-    }
-    let text = format!("the learner {} is {lag} entries behind, and has no vote", node.name);
-    let fix =
-        Fix::with_command("wait, or remove it", format!("etcdctl member remove {}", node.member));
-    Some(Diagnosis::new(DiagnosisKind::Member, Health::Ok, text, fix))
 }
 
 /// Reports a learner that will not be promoted: its `join` was interrupted, and `run` does not

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::migration::{self, MigrationPhase};
 use super::setup::ClusterSetup;
-use super::{lines, tally};
+use super::{lines, sites, tally};
 use kat_server::member::status::facts::{Health, KatLeader, NodeFacts, Role};
 use kat_server::member::status::{Diagnosis, Line, Row, Survey};
 
@@ -95,6 +95,7 @@ impl Verdict {
         }
         for row in &mut nodes {
             set_log_lag(row, leader.as_ref().and_then(Row::fresh));
+            row.lag_seconds = sites::lag_seconds(row, &facts);
         }
 
         Verdict {

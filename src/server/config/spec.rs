@@ -55,7 +55,7 @@ pub struct Spec {
     pub volume_base_path: Option<PathBuf>,
     /// The directory of backups.
     pub backup_path: Option<PathBuf>,
-    /// The minutes between the backups of each voter; 0 turns scheduled backups off.
+    /// The minutes between the backups of each node; 0 turns scheduled backups off.
     pub backup_interval_minutes: u32,
     /// The number of most recent backups that are kept.
     #[serde(rename = "backupRetention.keep")]

@@ -145,6 +145,8 @@ pub enum MemberFile {
     Established,
     /// A marker on a learner that is to promote itself.
     PromotionDue,
+    /// The revision and the time of a learner's newest write.
+    NewestWrite,
     /// The directory of etcd's database, or the marker that keeps etcd out.
     EtcdSnap,
     /// The database of stock etcd.
@@ -202,6 +204,7 @@ impl MemberFile {
             MemberFile::Rival => "rival",
             MemberFile::Established => "established",
             MemberFile::PromotionDue => "promotion-due",
+            MemberFile::NewestWrite => "newest-write.json",
             MemberFile::EtcdSnap => "snap",
             MemberFile::EtcdDatabase => "snap/db",
             MemberFile::EtcdWal => "wal",

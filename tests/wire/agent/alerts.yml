@@ -256,3 +256,17 @@ tests:
           - {labels: '{alertname="KatArchiveGap"}', value: 1}
           - {labels: '{alertname="KatArchiveNotVerified"}', value: 1}
           - {labels: '{alertname="KatArchiveVerifyFailed"}', value: 1}
+
+  # The leader sees a learner fall behind after ten minutes.
+  - interval: 1m
+    input_series:
+      - {series: 'etcd_server_has_leader{job="kat", instance="a"}', values: '1x20'}
+      - {series: 'kat_learner_lag_seconds{job="kat", instance="a"}', values: '3x10 60+60x9'}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 10m
+        exp_samples: []
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 15m
+        exp_samples:
+          - {labels: '{alertname="KatLearnerBehind"}', value: 1}

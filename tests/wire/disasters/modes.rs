@@ -7,9 +7,9 @@ use kat::embed::{Failure, Server as Embedded};
 use tokio::runtime::Runtime;
 
 use super::{Printed, Restorable, printed};
-use crate::cluster::found_on;
+use crate::cluster::{found_on, named};
 use crate::support::host::Host;
-use crate::support::node::{B, C, Node, node};
+use crate::support::node::{B, C, Node, node, token};
 use crate::support::process::{Folder, Process, peer};
 use crate::support::server::{Builder, CLIENT, PEER, Program, Server};
 use crate::support::wait::in_time;
@@ -113,6 +113,30 @@ impl Hosts {
         let line = format!("recover --join {} --confirm {}", self.endpoint(0), self.name(at));
         self.for_stopped(at, &line).unwrap();
         self.start(at);
+    }
+
+    /// Adds a learner, and starts it. The cluster has fewer than three members.
+    pub(super) fn add_learner(&mut self) {
+        let at = self.members.len();
+        let member = Server::builder(Program::Kat);
+        let all = self.members.iter().chain([&member]).enumerate();
+        let all = Vec::from_iter(all.map(|(at, it)| format!("m{at}={}", it.url(PEER))));
+        self.members.push(named(member, at, &all));
+
+        if self.mode == Mode::Node {
+            let mut process = self.node(at).start_join(&token(&self.host, &["--learner"]));
+            process.wait_for("observing leader");
+            self.running[at] = Some(Running::Process(process));
+            return;
+        }
+        let line = format!("recover --join {} --learner --confirm m{at}", self.endpoint(0));
+        self.for_stopped(at, &line).unwrap();
+        self.start(at);
+    }
+
+    /// Returns the list of a node's backups; `None` in the other modes.
+    pub(super) fn backups(&self, at: usize) -> Option<String> {
+        (self.mode == Mode::Node).then(|| self.for_stopped(at, "snapshot list").unwrap())
     }
 
     pub(super) fn recover(&self, at: usize) -> Printed {

@@ -58,6 +58,7 @@ fn voter(id: &str) -> NodeStatus {
         version: Some("1.0.0".to_owned()),
         log_index: None,
         lag: None,
+        lag_seconds: None,
         clock_ahead_millis: Some(0),
         facts: Some(facts),
     }

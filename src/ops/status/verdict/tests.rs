@@ -388,3 +388,39 @@ fn different_memory_limits_are_a_notice() {
         assert!(text.ends_with("a may accept a write that does not fit into the 256MiB of b"));
     }
 }
+
+#[test]
+fn a_long_round_trip_is_shown_and_may_need_a_longer_timeout() {
+    let with_distance = |millis: f64| {
+        let mut rows = [0xa, 0xb, 0xc].map(member);
+        let near = facts(&mut rows[0]);
+        near.election_millis = Some(1000);
+        near.round_trip_millis = [("b".to_owned(), 0.31), ("c".to_owned(), millis)].into();
+        judge(&rows, ClusterSetup::Members, false)
+    };
+    let usual = with_distance(100.2);
+    assert_eq!(lines(&usual)[0], "RTT: a to b 0.3ms, a to c 100ms");
+    assert_eq!(usual.problems, []);
+
+    let [problem] = &with_distance(250.0).problems[..] else { panic!("not one problem") };
+    assert!(
+        problem.text.to_string().contains("too short for the round trip of 250 ms from a to c")
+    );
+    assert!(problem.fix.advice.ends_with("--heartbeat-interval=300 and --election-timeout=3000"));
+}
+
+#[test]
+fn the_lower_of_two_bounds_is_the_lag_of_a_learner() {
+    let with_lags = |by_leader: Option<u64>, by_itself: Option<u64>| {
+        let mut rows = [0xa, 0xc].map(member);
+        rows[1].node.role = Role::Learner;
+        for (row, lag) in rows.iter_mut().zip([by_leader, by_itself]) {
+            facts(row).learner_lag_seconds.extend(lag.map(|lag| ("c".to_owned(), lag)));
+        }
+        let verdict = judge(&rows, ClusterSetup::Members, false);
+        (lines(&verdict).remove(0), verdict.problems.len())
+    };
+    assert_eq!(with_lags(Some(3), Some(0)), ("Learner: c is 0s behind".to_owned(), 0));
+    assert_eq!(with_lags(Some(75), None), ("Learner: c is 75s behind".to_owned(), 1));
+    assert_eq!(with_lags(None, None), ("Learner: c is behind by an unknown time".to_owned(), 0));
+}

@@ -336,9 +336,10 @@ async fn serve_position(
     }
 
     let last = fence.replica.last_log_entry().await.ok_or(StatusCode::SERVICE_UNAVAILABLE)?;
-    let revision = fence.replica.reader().revision();
+    let own = fence.replica.identity().member;
+    let store = fence.replica.reader().clone();
     let data_dir = fence.data_dir.clone();
-    let position = spawn_blocking(move || LogPosition::new(last, revision, &data_dir)).await;
+    let position = spawn_blocking(move || LogPosition::new(own, last, &store, &data_dir)).await;
     answer.position = position.or(Err(StatusCode::SERVICE_UNAVAILABLE))?;
 
     if answer.cluster == ClusterRelation::Same {

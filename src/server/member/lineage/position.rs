@@ -16,12 +16,15 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use super::files::FormerCluster;
+use super::newest_write::NewestWrite;
 use crate::data_dir::DataDir;
 use crate::member::status::reason;
 use crate::member::stopped::StoppedMember;
 use kat_core::replica::{History, Identity};
+use kat_core::store::Reader;
 use kat_proto::etcdserverpb::Member;
 use kat_proto::ids::{LogIndex, MemberId, Term};
+use kat_proto::units::duration;
 use kat_upkeep::fence::Replacement;
 use kat_wire::api::Transport;
 use kat_wire::transport::OPEN_TO_REVOKED;
@@ -44,7 +47,7 @@ pub struct LogPosition {
     pub term: u64,
     pub index: u64,
     pub revision: i64,
-    /// When the member last wrote to its disk.
+    /// The time of a learner's newest write, or when a voter last wrote to its disk.
     pub last_write: Option<Timestamp>,
 }
 
@@ -106,15 +109,24 @@ impl PeerReader for Transport {
 }
 
 impl LogPosition {
-    /// Creates a position from the last raft log entry and the revision of the member in
-    /// `data_dir`. This blocks.
-    pub fn new((index, term): (LogIndex, Term), revision: i64, data_dir: &DataDir) -> LogPosition {
-        let last_write = newest_mtime(&data_dir.member()).and_then(|time| time.try_into().ok());
-        LogPosition { term: term.0, index: index.0, revision, last_write }
+    /// Creates the position of the member `own` in `data_dir`, from its last raft log entry and its
+    /// store. This blocks.
+    pub fn new(
+        own: MemberId,
+        (index, term): (LogIndex, Term),
+        store: &Reader,
+        data_dir: &DataDir,
+    ) -> LogPosition {
+        let last_write = if store.is_learner(own) {
+            NewestWrite::read(data_dir).map(|newest| newest.time)
+        } else {
+            newest_mtime(&data_dir.member()).and_then(|time| time.try_into().ok())
+        };
+        LogPosition { term: term.0, index: index.0, revision: store.revision(), last_write }
     }
 
     pub fn of_stopped_member(member: &StoppedMember, data_dir: &DataDir) -> LogPosition {
-        LogPosition::new(member.last, member.reader.revision(), data_dir)
+        LogPosition::new(member.identity.member, member.last, &member.reader, data_dir)
     }
 
     /// Returns the pair by which positions are compared: the higher one has newer data.
@@ -127,10 +139,9 @@ impl fmt::Display for LogPosition {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let LogPosition { term, index, revision, last_write } = self;
         write!(f, "term {term}, index {index}, revision {revision}, last write ")?;
-        match last_write {
-            Some(time) => write!(f, "{time:.0}"),
-            None => f.write_str("unknown"),
-        }
+        let Some(time) = last_write else { return f.write_str("unknown") };
+        let age = Timestamp::now().duration_since(*time).as_secs().max(0).unsigned_abs();
+        write!(f, "{time:.0} ({} ago)", duration(age))
     }
 }
 

@@ -69,7 +69,7 @@ pub(super) async fn probe_linearizable_read(observer: &Observer) -> bool {
     let replica = &observer.replica;
     let is_current = replica.status().leader.is_some()
         && replica.stall().is_none()
-        && timeout(APPLY_WITHIN, replica.probe_read()).await.unwrap_or(false);
+        && timeout(APPLY_WITHIN, observer.learner_lag.probe_read()).await.unwrap_or(false);
     observer.timeline.record_read_probe(is_current);
     is_current
 }

@@ -47,6 +47,13 @@ pub struct NodeFacts {
     pub sync_p99_millis: Option<f64>,
     /// The raft heartbeat interval, in milliseconds. A slower fsync delays the heartbeats.
     pub heartbeat_millis: u32,
+    /// The raft election timeout, in milliseconds.
+    pub election_millis: Option<u32>,
+    /// The round-trip times to the members that answer the node, in milliseconds, by member ID.
+    pub round_trip_millis: BTreeMap<String, f64>,
+    /// The most seconds by which learners are behind, by member ID. A learner reports its own lag,
+    /// and the raft leader that of all learners.
+    pub learner_lag_seconds: BTreeMap<String, u64>,
     /// The size of the store as the quota counts it, in bytes.
     pub store_bytes: i64,
     /// The store's quota, in bytes.
@@ -213,6 +220,9 @@ pub struct NodeStatus {
     pub log_index: Option<u64>,
     /// The number of entries by which the member lags behind the raft leader.
     pub lag: Option<u64>,
+    /// The age of the oldest write that a learner may lack, in seconds.
+    #[serde(default)]
+    pub lag_seconds: Option<u64>,
     /// The milliseconds by which the member's clock is ahead of the queried node's.
     pub clock_ahead_millis: Option<i64>,
     /// The member's own report; its last known report if it does not respond.

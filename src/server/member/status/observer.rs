@@ -11,6 +11,7 @@ use parking_lot::Mutex;
 use super::certificates::OwnCertificates;
 use super::disk::DiskUsageMonitor;
 use super::facts::NodeFacts;
+use super::learner_lag::LearnerLag;
 use super::samples::{LoadSamples, Sample};
 use super::space::FullStoreUsage;
 use super::survey::Notes;
@@ -33,6 +34,7 @@ pub struct Observer {
     pub(super) heartbeat: Duration,
     pub(super) started: Timestamp,
     pub(super) timeline: StatusHistory,
+    pub(super) learner_lag: Arc<LearnerLag>,
     pub(super) samples: LoadSamples,
     pub(super) space: FullStoreUsage,
     pub(super) disk: Arc<DiskUsageMonitor>,
@@ -62,6 +64,7 @@ impl Observer {
     ) -> Arc<Observer> {
         Arc::new(Observer {
             fence: Arc::new(Fence::new(replica.clone(), peers.clone(), data_dir)),
+            learner_lag: Arc::new(LearnerLag::new(replica.clone())),
             replica,
             peers,
             api,

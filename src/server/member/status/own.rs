@@ -15,8 +15,10 @@ use super::survey::{EXPIRES_SOON_SECONDS, Notes};
 use super::{checks, permissions};
 use crate::member::monitor::alarm_name;
 use kat_core::engine::Space;
+use kat_core::replica::RoundTrip;
 use kat_core::tasks::spawn_blocking;
 use kat_proto::etcdserverpb::AlarmMember;
+use kat_proto::ids::MemberId;
 use kat_wire::api::{Tls, Transport};
 
 /// How long a status report waits for the member's own raft state, and for its disk.
@@ -133,7 +135,11 @@ async fn collect_in_memory_facts(observer: &Observer) -> NodeFacts {
     let matched = timeout(LOCAL_READ_TIMEOUT, matched).await.ok().flatten().unwrap_or_default();
     let listed = reader.members().into_iter().find(|member| member.id == me.0).unwrap_or_default();
     let sizes = reader.sizes();
+    let round_trips = replica.distance_report().round_trips;
 
+    let in_millis = |(id, time): (u64, RoundTrip)| {
+        (MemberId(id).to_string(), time.shortest.as_secs_f64() * 1000.0)
+    };
     let alarm = |alarm: &AlarmMember| Alarm {
         kind: alarm_name(alarm),
         member: format!("{:x}", alarm.member_id),
@@ -154,6 +160,9 @@ async fn collect_in_memory_facts(observer: &Observer) -> NodeFacts {
         revision: reader.revision(),
         sync_p99_millis: timeline.sync_p99_millis(&replica.counters().log_sync_times()),
         heartbeat_millis: u32::try_from(heartbeat.as_millis()).unwrap_or(u32::MAX),
+        election_millis: u32::try_from(replica.election_timeout().as_millis()).ok(),
+        round_trip_millis: round_trips.into_iter().map(in_millis).collect(),
+        learner_lag_seconds: observer.learner_lag.seconds(),
         store_bytes: sizes.total,
         quota_bytes: sizes.quota,
         alarms: reader.alarms().iter().map(alarm).collect(),

@@ -120,6 +120,9 @@ pub(in crate::member) fn start_status_collection(
     observer.api.add_gauges(move || disk.gauges());
     let certificates = Arc::clone(&observer.certificates);
     observer.api.add_gauges(move || certificates.gauges());
+    // The API must not keep the store open.
+    let learner_lag = Arc::downgrade(&observer.learner_lag);
+    observer.api.add_gauges(move || learner_lag.upgrade().map_or_else(Vec::new, |it| it.gauges()));
 
     async move {
         let Observer { replica, api, timeline, samples, space, disk, certificates, .. } =
@@ -130,6 +133,7 @@ pub(in crate::member) fn start_status_collection(
             samples::run_load_sampler(replica, api, samples),
             space.monitor_usage(replica.reader(), &load),
             certificates.read_periodically(),
+            registered.0.learner_lag.record_newest_write(&registered.0.data_dir),
             disk.measure_periodically(replica.reader())
         );
         drop(registered);

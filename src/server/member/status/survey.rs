@@ -157,6 +157,7 @@ impl Row {
             version: None,
             log_index: None,
             lag: None,
+            lag_seconds: None,
             clock_ahead_millis: None,
             facts: None,
         };

@@ -1,0 +1,193 @@
+//! [`LearnerLag`]: by how much time a learner is behind the cluster.
+//!
+//! Each periodic linearizable read yields a mark: all writes that were acknowledged before that
+//! time are at or below that index. A learner's lag is the age of the newest mark that it has
+//! reached. So the lag is an upper bound, needs no common clock, and grows while the learner is cut
+//! off. A learner measures itself, and the raft leader measures all learners.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use jiff::Timestamp;
+use parking_lot::Mutex;
+
+use crate::data_dir::DataDir;
+use crate::member::lineage::{NewestWrite, forget_newest_write};
+use kat_core::replica::{Clock as _, Replica, SystemClock};
+use kat_core::tasks::{next_check, spawn_blocking};
+use kat_proto::ids::{LogIndex, MemberId};
+use kat_wire::api::Gauge;
+
+/// The most marks that are kept. Then every second one is dropped.
+const MARKS_MAX: usize = 4096;
+/// How often a learner records the time of its newest write.
+const NEWEST_WRITE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The marks of one member, from which it derives the lag of learners.
+pub(super) struct LearnerLag {
+    replica: Replica,
+    marks: Mutex<Marks>,
+    /// The match indexes of the learners when this leader last looked.
+    matched: Mutex<Vec<(MemberId, LogIndex)>>,
+    /// The record on this learner's disk. It bounds the lag after a restart, until there is a mark.
+    recorded: Mutex<Option<NewestWrite>>,
+}
+
+struct Marks {
+    /// Both the times and the indexes rise.
+    list: VecDeque<(Duration, LogIndex)>,
+    /// The last time at which the cluster had no learner, or else the start of this member.
+    since: Duration,
+}
+
+impl Marks {
+    fn record(&mut self, time: Duration, index: LogIndex) {
+        // Concurrent reads may end out of order.
+        if self.list.back().is_some_and(|last| time < last.0 || index < last.1) {
+            return;
+        }
+        self.list.pop_back_if(|last| last.1 == index);
+        if self.list.len() == MARKS_MAX {
+            self.list = self.list.iter().copied().step_by(2).collect();
+        }
+        self.list.push_back((time, index));
+    }
+
+    /// Returns the lag of a log that ends at `index`; `None` if it has reached no mark.
+    fn lag_of(&self, index: LogIndex, now: Duration) -> Option<Duration> {
+        let reached = self.list.partition_point(|(_, mark)| *mark <= index);
+        Some(now.saturating_sub(self.list[reached.checked_sub(1)?].0))
+    }
+}
+
+impl LearnerLag {
+    pub(super) fn new(replica: Replica) -> LearnerLag {
+        let marks = Mutex::new(Marks { list: VecDeque::new(), since: SystemClock.now() });
+        LearnerLag { replica, marks, matched: Mutex::default(), recorded: Mutex::default() }
+    }
+
+    /// Runs a linearizable read, and records its mark. Returns whether the read has succeeded.
+    pub(super) async fn probe_read(&self) -> bool {
+        let replica = &self.replica;
+        let asked = SystemClock.now();
+        let Some(index) = replica.probe_read_index().await else { return false };
+
+        let learners = replica.reader().membership().learners;
+        let mut matched = Vec::new();
+        if learners.is_empty() {
+            *self.marks.lock() = Marks { list: VecDeque::new(), since: asked };
+        } else {
+            self.marks.lock().record(asked, index);
+            matched = replica.matched().await.unwrap_or_default();
+            matched.retain(|(member, _)| learners.contains(member));
+        }
+        *self.matched.lock() = matched;
+
+        replica.applied(index).await;
+        index <= replica.status().applied
+    }
+
+    /// Returns the lag of each learner that this member measures; `None` if it is unknown.
+    fn lags(&self) -> Vec<(MemberId, Option<Duration>)> {
+        let own = self.replica.identity().member;
+        let status = self.replica.status();
+        let is_learner = self.replica.reader().is_learner(own);
+        let now = SystemClock.now();
+        let lag_of = |index| self.marks.lock().lag_of(index, now);
+
+        if is_learner {
+            let recorded = *self.recorded.lock();
+            let age = || Timestamp::now().duration_since(recorded?.time).try_into().ok();
+            return vec![(own, lag_of(status.applied).or_else(age))];
+        }
+        let matched = if status.is_leader { self.matched.lock().clone() } else { Vec::new() };
+        matched.into_iter().map(|(member, index)| (member, lag_of(index))).collect()
+    }
+
+    /// Returns the known lags in seconds, by member ID.
+    pub(super) fn seconds(&self) -> BTreeMap<String, u64> {
+        let known =
+            |(id, lag): (MemberId, Option<Duration>)| Some((id.to_string(), lag?.as_secs()));
+        self.lags().into_iter().filter_map(known).collect()
+    }
+
+    /// A lag that is unknown counts for as long as it has been, so that an alert fires.
+    pub(super) fn gauges(&self) -> Vec<Gauge> {
+        let unknown_for = SystemClock.now().saturating_sub(self.marks.lock().since);
+        let longest = self.lags().into_iter().map(|(_, lag)| lag.unwrap_or(unknown_for)).max();
+        let name = "kat_learner_lag_seconds";
+        let help = "Age of the oldest write that a learner may lack; on learners and the leader.";
+        Vec::from_iter(longest.map(|lag| (name, help, lag.as_secs().cast_signed())))
+    }
+
+    /// Keeps the time of a learner's newest write on disk, for `kat-agent recover`.
+    pub(super) async fn record_newest_write(&self, data_dir: &DataDir) {
+        let replica = &self.replica;
+        let directory = data_dir.clone();
+        let read = spawn_blocking(move || NewestWrite::read(&directory)).await;
+        *self.recorded.lock() = read.ok().flatten();
+        loop {
+            let recorded = *self.recorded.lock();
+            let directory = data_dir.clone();
+            let members = replica.reader().members();
+            if !replica.reader().is_learner(replica.identity().member) {
+                if recorded.is_some() {
+                    *self.recorded.lock() = None;
+                    spawn_blocking(move || forget_newest_write(&directory)).await.ok();
+                }
+                let Some(_) = replica.members_changed(&members).await else { return };
+                continue;
+            }
+
+            if let Some(newest) = self.newest_write()
+                && recorded.is_none_or(|recorded| recorded.revision != newest.revision)
+                && let Ok(Ok(())) = spawn_blocking(move || newest.write(&directory)).await
+            {
+                *self.recorded.lock() = Some(newest);
+            }
+            next_check(NEWEST_WRITE_INTERVAL).await;
+        }
+    }
+
+    /// Returns this learner's revision, with the time up to which it has all writes; `None` if that
+    /// is unknown. The time of arrival would flatter a learner that is catching up.
+    fn newest_write(&self) -> Option<NewestWrite> {
+        let lag = self.marks.lock().lag_of(self.replica.status().applied, SystemClock.now())?;
+        let time = Timestamp::now().checked_sub(lag).ok()?;
+        Some(NewestWrite { revision: self.replica.reader().revision(), time })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn marks(list: impl IntoIterator<Item = (u64, u64)>) -> Marks {
+        let mut marks = Marks { list: VecDeque::new(), since: Duration::ZERO };
+        for (second, index) in list {
+            marks.record(Duration::from_secs(second), LogIndex(index));
+        }
+        marks
+    }
+
+    fn lag(marks: &Marks, index: u64, now: u64) -> Option<u64> {
+        Some(marks.lag_of(LogIndex(index), Duration::from_secs(now))?.as_secs())
+    }
+
+    #[test]
+    fn the_lag_is_the_age_of_the_newest_mark_that_was_reached() {
+        let marks = marks([(2, 10), (4, 10), (6, 20), (5, 25), (7, 15), (8, 30)]);
+        let lags = [9, 10, 19, 25, 30, 99].map(|index| lag(&marks, index, 9));
+        assert_eq!(lags, [None, Some(5), Some(5), Some(3), Some(1), Some(1)]);
+    }
+
+    #[test]
+    fn a_lag_of_days_is_never_understated() {
+        let marks = marks((0..100_000).map(|at| (at, at)));
+        assert!(marks.list.len() <= MARKS_MAX);
+        for index in [0, 7, 50_001, 99_000] {
+            assert!(lag(&marks, index, 100_000) >= Some(100_000 - index), "{index}");
+        }
+        assert_eq!(lag(&marks, 99_999, 100_000), Some(1));
+    }
+}
