@@ -67,7 +67,7 @@ help:
 	@echo 'make helm    install the image and the chart under a real kubelet (HELM=name: a subset)'
 	@echo 'make systemd install the .deb in guests with a real systemd (SYSTEMD=name: a subset)'
 	@echo "make suites  run etcd's own suites against kat (SUITES=e2e/TestCtlV3: a subset)"
-	@echo "make robustness  check clusters under faults with etcd's models (RUNS=30; SEED=7: one run)"
+	@echo "make robustness  check clusters under faults with etcd's models (RUNS=30; SEED=7: one run; DISTANT=1)"
 	@echo 'make kubernetes  a real kube-apiserver through a migration, a runaway resource and an undo'
 	@echo 'make bench   measure kat and stock etcd in the same run (BENCH=--quick: small loads)'
 	@echo 'make baseline  build the optimised program of the last release, for make bench'

@@ -152,7 +152,7 @@ const BANS: &[Ban] = &[
         words: &["allow(dead_code", "expect(dead_code"],
         inside: ALL,
         // Several test programs include these files, and each calls only some of the methods.
-        except: &["tests/support/metrics.rs", "tests/support/rng.rs"],
+        except: &["tests/support/metrics.rs", "tests/support/network.rs", "tests/support/rng.rs"],
         instead: "code that nobody calls goes",
     },
 ];

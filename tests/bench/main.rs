@@ -16,8 +16,8 @@
 //!   again;
 //! - `--only SIDE`: kat, etcd or floor; may be given again;
 //! - `--report docs`: writes the results into `docs/performance.md`, with a chart. The
-//!   workloads, writes, volumes, pods, reads, a large store, growth, fairness, the archive and
-//!   the migration have their own tables; one without a measured row stays as it is.
+//!   workloads, writes, volumes, sites, pods, reads, a large store, growth, fairness, the archive
+//!   and the migration have their own tables; one without a measured row stays as it is.
 //!
 //! `KAT_AGENT` names another `kat-agent` to measure. `KAT_PREVIOUS` names an earlier release, which
 //! then takes a turn in each row that compares kat with a new cluster of etcd.
@@ -51,7 +51,14 @@ mod report;
 mod rng;
 mod rows;
 mod servers;
+mod sites;
 mod stalls;
+#[path = "../support"]
+mod support {
+    pub(crate) mod network;
+    mod skip;
+    use crate::rng;
+}
 mod table;
 mod tls;
 mod top;

@@ -9,7 +9,7 @@ use anyhow::{Context, Result};
 use crate::rows::{Metric, Row};
 use crate::servers::Side;
 use crate::table::{Outcome, middle, short, spread};
-use crate::{archive, fairness, growth, large, pods, reads, volumes, workloads, writes};
+use crate::{archive, fairness, growth, large, pods, reads, sites, volumes, workloads, writes};
 
 const END: &str = "<!-- end -->";
 
@@ -35,8 +35,15 @@ const SHOWN: &[(&str, &[Metric])] = &[
 ];
 
 /// The beginnings of the titles of the rows whose figures are all shown.
-const SHOWN_WHOLE: [&str; 6] =
-    [writes::TITLE, volumes::TITLE, pods::TITLE, reads::TITLE, large::TITLE, growth::TITLE];
+const SHOWN_WHOLE: [&str; 7] = [
+    writes::TITLE,
+    volumes::TITLE,
+    sites::TITLE,
+    pods::TITLE,
+    reads::TITLE,
+    large::TITLE,
+    growth::TITLE,
+];
 
 /// The layout of the chart, in pixels.
 const LABEL_WIDTH: f64 = 500.0;
@@ -59,6 +66,7 @@ pub(crate) fn write(directory: &Path, machine: &str, results: Vec<Measured<'_>>)
         ("workloads", workloads::TITLE),
         ("writes", writes::TITLE),
         ("volumes", volumes::TITLE),
+        ("sites", sites::TITLE),
         ("pods", pods::TITLE),
         ("reads", reads::TITLE),
         ("large", large::TITLE),

@@ -224,7 +224,7 @@ pub(crate) fn rows(bench: &Bench) -> Vec<Row> {
     rows.extend(embedded::rows(bench));
     rows.extend(workloads::rows(bench));
     rows.extend(crate::writes::rows());
-    rows.extend(crate::volumes::rows());
+    rows.extend([crate::volumes::rows(), crate::sites::rows()].into_iter().flatten());
     rows.extend([pods::rows, crate::reads::rows].into_iter().flat_map(|of| of(bench)));
     rows.extend([crate::large::row(bench), crate::du::row(bench), crate::top::row()]);
     rows.extend(crate::growth::rows(bench));

@@ -47,6 +47,11 @@ func startCluster(rng *rand.Rand) (cluster, error) {
 		m := &member{link: link, name: fmt.Sprintf("member%d", number)}
 		members, peers = append(members, m), append(peers, m.name+"="+m.peerURL())
 	}
+	if os.Getenv("DISTANT") != "" {
+		if err := members[clusterSize-1].moveAway(); err != nil {
+			return nil, err
+		}
+	}
 	flags := []string{
 		"--initial-cluster=" + strings.Join(peers, ","),
 		"--heartbeat-interval=50", "--election-timeout=500",

@@ -5,6 +5,7 @@
 #
 # The runs have consecutive seeds. The default is 30 runs from seed 1, or one run if SEED is given.
 # Each run has namespaces of its own, so no packet leaves it and no member outlives it.
+# With DISTANT=1, the third member is 100 ms and 10 Mbit/s away from the others.
 # FOLDER keeps the logs, the data and the history of each failed run.
 set -eu
 from=$(cd "$(dirname "$0")" && pwd)
@@ -52,7 +53,7 @@ for seed in $(seq "$first" $((first + runs - 1))); do
 	else
 		echo "FAILED seed $seed: $(tail -n 1 "$run/run.log")"
 		echo "  logs:   $run"
-		echo "  repeat: make robustness SEED=$seed PROGRAM='$program'"
+		echo "  repeat: make robustness SEED=$seed${DISTANT:+ DISTANT=1} PROGRAM='$program'"
 	fi
 done
 echo "$passed of $runs runs passed"

@@ -10,6 +10,8 @@
 //! whatever they lose among themselves. Root and the program `ip` are needed. What `ip` creates
 //! is named after this process, and is deleted with the value.
 
+#![allow(dead_code, reason = "the bench uses only some of the methods")]
+
 mod relay;
 
 use std::net::Ipv4Addr;
@@ -140,6 +142,12 @@ impl Network {
         let (from, to) = (&self.hosts[from].namespace, self.hosts[to].address);
         let neighbour = format!("{to} lladdr {hardware} dev eth0 nud permanent");
         ip(&format!("-n {from} neighbour replace {neighbour}")).expect("the host exists");
+    }
+
+    /// Plugs a host's cable in or out.
+    pub(crate) fn set_connected(&self, at: usize, is_connected: bool) {
+        let bridge = if is_connected { "master bridge" } else { "nomaster" };
+        ip(&format!("-n {} link set host{at} {bridge}", self.name)).expect("the host exists");
     }
 
     /// Delivers all packets again.

@@ -26,6 +26,7 @@ pub(crate) mod rebuilding;
 mod recovery;
 pub(crate) mod replacing;
 mod scrubbing;
+mod sites;
 pub(crate) mod spreading;
 mod stale;
 mod stalls;

@@ -1,4 +1,4 @@
-//! [`Relay`]: delays the packets between hosts, and loses some of them.
+//! [`Relay`]: delays the packets between hosts, limits their rate, and loses some of them.
 //!
 //! The relay is a TAP device on the bridge. A host sends a packet to a hardware address that no
 //! interface has, so the bridge gives it to all its ports, and the relay sends it on to the real
@@ -22,6 +22,8 @@ const OWN: [u8; 6] = [2, 0, 0, 0, 3, 0];
 
 /// How often the relay takes and sends packets.
 const STEP: Duration = Duration::from_millis(1);
+/// The longest wait for a link with a limited rate. A router drops further packets.
+const QUEUEING_MAX: Duration = Duration::from_millis(100);
 /// More than a frame of Ethernet has.
 const FRAME_BYTES_MAX: usize = 2048;
 
@@ -34,6 +36,18 @@ pub(crate) struct Link {
     pub(crate) jitter: Duration,
     /// So many of a thousand are lost.
     pub(crate) loss_per_mille: u64,
+    /// The rate at which each host receives, if it is limited.
+    pub(crate) bytes_per_second: Option<u32>,
+}
+
+impl Link {
+    /// A round trip of 100 ms, and 10 Mbit/s.
+    pub(crate) const DISTANT: Link = Link {
+        delay: Duration::from_millis(50),
+        jitter: Duration::ZERO,
+        loss_per_mille: 0,
+        bytes_per_second: Some(1_250_000),
+    };
 }
 
 /// The thread that relays packets. It ends with the value.
@@ -58,16 +72,27 @@ impl Relay {
 
 fn relay(tap: &Tap, link: Link, mut rng: Rng, stopped: &Receiver<()>) -> usize {
     let mut waiting = BTreeMap::new();
+    // The time from which the link to each host is free.
+    let mut free_at = BTreeMap::new();
     let mut frame = [0; FRAME_BYTES_MAX];
     let mut delivered = 0;
     while stopped.recv_timeout(STEP) == Err(RecvTimeoutError::Timeout) {
         while let Ok(length) = tap.recv(&mut frame) {
-            if frame.starts_with(&RELAYED) && !rng.chance(link.loss_per_mille) {
-                frame[..5].copy_from_slice(&DIRECT);
-                frame[6..12].copy_from_slice(&OWN);
-                let due = Instant::now() + link.delay + rng.time(link.jitter);
-                waiting.insert(due, frame[..length].to_vec());
+            if !frame.starts_with(&RELAYED) || rng.chance(link.loss_per_mille) {
+                continue;
             }
+            let mut sent = Instant::now();
+            if let Some(rate) = link.bytes_per_second {
+                let free = free_at.entry(frame[5]).or_insert(sent);
+                if sent + QUEUEING_MAX < *free {
+                    continue;
+                }
+                sent = sent.max(*free) + Duration::from_secs(length as u64) / rate;
+                *free = sent;
+            }
+            frame[..5].copy_from_slice(&DIRECT);
+            frame[6..12].copy_from_slice(&OWN);
+            waiting.insert(sent + link.delay + rng.time(link.jitter), frame[..length].to_vec());
         }
         while let Some(first) = waiting.first_entry().filter(|it| *it.key() <= Instant::now()) {
             delivered += usize::from(tap.send(&first.remove()).is_ok());

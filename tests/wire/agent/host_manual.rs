@@ -87,6 +87,25 @@ fn three_hosts_are_bootstrapped_replaced_and_recovered() {
 }
 
 #[test]
+fn a_host_becomes_a_standby_and_takes_over() {
+    let packages = Folder::new();
+    let Some(site) = bootstrap(&packages) else { return };
+    let [stop, start] = stop_and_start("drop-in");
+    let remove = &host_blocks("operations.md", "Replace a drop-in member")[0].lines;
+    site.run(2, &stop);
+    until(remove, || site.succeeds(0, remove).then_some(()));
+
+    site.follow("sites.md", "A standby");
+    let is_current = "kat-agent status | grep 'host-c is 0s behind'";
+    until(is_current, || site.succeeds(0, is_current).then_some(()));
+
+    site.run_on_all(&stop);
+    assert!(site.follow("sites.md", "Take over").contains("s ago)"));
+    site.run(2, &start);
+    check_data(&site, 2);
+}
+
+#[test]
 fn three_hosts_are_archived_to_s3_cleared_of_nospace_and_restored() {
     let rclone = tool("buckets/bin/rclone");
     if !rclone.exists() {

@@ -59,12 +59,14 @@ const FAR: Link = Link {
     delay: Duration::from_millis(100),
     jitter: Duration::from_millis(100),
     loss_per_mille: 0,
+    bytes_per_second: None,
 };
 /// TCP delivers everything, but often stands still for a heartbeat or an election timeout.
 const LOSSY: Link = Link {
     delay: Duration::from_millis(1),
     jitter: Duration::from_millis(10),
     loss_per_mille: 150,
+    bytes_per_second: None,
 };
 
 /// What happens to the victims, which are fewer than half of the members.
