@@ -159,6 +159,23 @@ fn the_greedy_client_and_its_prefix_come_first_under_each_load() {
     }
 }
 
+#[test]
+fn the_keys_of_a_write_count_for_it_and_not_for_the_next_call() {
+    let server = Server::kat();
+    block_on(async {
+        let client = client_at(&server, POLITE).await;
+        let heavy = txn(Vec::new(), (0..100).map(|at| put(&format!("/heavy/{at}"), 1)));
+        send(client.clone(), Op::RequestTxn(heavy)).await.unwrap();
+        send(client, Op::RequestPut(put("/light/x", 1))).await.unwrap();
+    });
+    let top = json(&server, "prefix");
+    let keys_per_call = |key| {
+        let rate = |name: &str| row(&top, key, "put")[name].as_f64().unwrap();
+        rate("keysPerSecond") / rate("callsPerSecond")
+    };
+    assert!(keys_per_call("/heavy/") > 50.0 && keys_per_call("/light/") < 2.0, "{top}");
+}
+
 /// Makes a few calls of one kind.
 async fn call_kind(channel: &Channel, kind: u8) {
     let (client, read) = (KvClient::new(channel.clone()), Op::RequestRange);

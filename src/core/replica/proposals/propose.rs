@@ -1,7 +1,7 @@
 //! Proposes a command, and waits for its outcome.
 
 use std::pin::Pin;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 
 use prost::Message;
 use tokio::runtime::Handle;
@@ -17,7 +17,8 @@ use crate::tasks::boxed;
 /// The future of a proposal's outcome. Dropping it does not withdraw a proposal that raft has.
 pub struct PendingOutcome {
     submitted: Result<oneshot::Receiver<Outcome>, Failure>,
-    _meter: Meter,
+    /// Dropped with the outcome, so that the work counts for this call, and not for the next one.
+    meter: Option<Meter>,
 }
 
 impl Replica {
@@ -144,7 +145,7 @@ impl Replica {
 
         let meter = Meter::of_call();
         let submitted = self.submit_with_ticket(caller, request, ticket, Some(meter.clone()));
-        PendingOutcome { submitted, _meter: meter }
+        PendingOutcome { submitted, meter: Some(meter) }
     }
 }
 
@@ -154,6 +155,8 @@ impl Future for PendingOutcome {
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Outcome> {
         let waiter = self.submitted.as_mut().map_err(|failure| failure.clone())?;
         // The waiter is dropped if the member crashes.
-        Pin::new(waiter).poll(cx).map(|sent| sent.unwrap_or(Err(Unavailable::Stopped.into())))
+        let sent = ready!(Pin::new(waiter).poll(cx));
+        self.meter = None;
+        Poll::Ready(sent.unwrap_or(Err(Unavailable::Stopped.into())))
     }
 }
