@@ -58,11 +58,9 @@ impl FollowerHealth {
     }
 
     /// Whether a member is healthy, and has the entries that were committed two election timeouts
-    /// ago.
+    /// ago. raft's state for it says nothing: a restarted member is probed until the next write.
     pub(super) fn keeps_up(&self, member: u64, progress: &Progress) -> bool {
-        self.is_healthy(member)
-            && progress.state == ProgressState::Replicate
-            && progress.matched >= self.past_commits[0]
+        self.is_healthy(member) && progress.matched >= self.past_commits[0]
     }
 
     /// Saves which members have responded, before a tick resets raft's `recent_active` flags. raft

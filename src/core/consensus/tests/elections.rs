@@ -160,6 +160,11 @@ fn a_well_placed_voter_is_the_successor_while_it_keeps_up() {
     cluster.core(1).set_placement(Placement { best_successors, is_distant: false });
     assert_eq!(cluster.core(1).successor(), Some(MemberId(2)));
 
+    // It restarts while nothing is written.
+    cluster.core(1).on_unreachable(MemberId(2));
+    cluster.tick(1, 1);
+    assert_eq!(cluster.core(1).successor(), Some(MemberId(2)));
+
     cluster.isolated = vec![2];
     cluster.propose(b"a");
     cluster.tick(1, 2 * ELECTION_TICKS);
