@@ -231,8 +231,9 @@ fn a_standby_reports_its_lag_and_takes_over(hosts: &mut Hosts) {
     hosts.add_learner();
     hosts.put(0, "early");
     until("the standby is current", || lag(hosts, STANDBY).filter(|lag| *lag == 0));
-    let record = hosts.data_dir(STANDBY).join("member/newest-write.json");
+    let record = hosts.data_dir(STANDBY).join("member/last-write.json");
     until("the standby dates its data", || record.exists().then_some(()));
+    assert!(!hosts.status(STANDBY).contains("Kept"), "the record is in use");
     until("a node saves a backup", || {
         hosts.backups(STANDBY).is_none_or(|list| list.contains("node-c")).then_some(())
     });

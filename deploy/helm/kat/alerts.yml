@@ -51,10 +51,11 @@ groups:
           summary: "{{ $labels.instance }} is up, but does not catch up with the raft log"
           description: "Check its free disk space and its log."
 
-      # By job: the raft leader also reports a learner that Prometheus cannot reach.
+      # By job: the raft leader also reports a learner that Prometheus cannot reach. A leader
+      # that has just started counts from its start, so the rule remembers the last two minutes.
       - alert: KatLearnerBehind
-        expr: max by (job) (kat_learner_lag_seconds) > 30
-        for: 2m
+        expr: max by (job) (max_over_time(kat_learner_lag_seconds[2m])) > 30
+        for: 3m
         labels: {severity: warning}
         annotations:
           summary: "A learner of {{ $labels.job }} is {{ $value | humanizeDuration }} behind"

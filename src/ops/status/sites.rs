@@ -8,6 +8,8 @@ use kat_server::member::status::{Diagnosis, DiagnosisKind, Fix, Line, Row};
 /// The round trips that must fit into an election timeout. An election takes three before the first
 /// write, and a lost packet adds to them.
 const ROUND_TRIPS_PER_TIMEOUT_MIN: f64 = 5.0;
+/// The election timeout of the slowest `storeProfile`.
+const WAN_ELECTION_MILLIS: f64 = 5000.0;
 /// The lag above which a learner counts as not caught up. The entries count if its time is unknown.
 const LEARNER_LAG_SECONDS_MAX: u64 = 10;
 const LEARNER_LAG_ENTRIES_MAX: u64 = 100;
@@ -66,7 +68,12 @@ pub(super) fn short_timeout_problem(rows: &[Row], setup: ClusterSetup) -> Option
         "on all members, set --heartbeat-interval={heartbeat} and --election-timeout={}",
         heartbeat * 10.0
     );
-    let fix = setup.choose_advice("set storeProfile: wan, and run kat-agent config apply", &flags);
+    let profile = if millis * ROUND_TRIPS_PER_TIMEOUT_MIN <= WAN_ELECTION_MILLIS {
+        "set storeProfile: wan, and run kat-agent config apply"
+    } else {
+        "no storeProfile suits that distance: let the distant node join as a learner instead"
+    };
+    let fix = setup.choose_advice(profile, &flags);
     Some(Diagnosis::new(DiagnosisKind::Network, Health::Ok, text, fix))
 }
 
@@ -77,9 +84,10 @@ pub(super) fn lag_seconds(learner: &Row, reports: &[NodeFacts]) -> Option<u64> {
 
 /// Returns the line with the lag of each learner; `None` without learners.
 pub(super) fn learners_line(rows: &[Row]) -> Option<Line> {
-    let describe = |row: &Row| match row.lag_seconds {
-        Some(seconds) => format!("{} is {seconds}s behind", row.name()),
-        None => format!("{} is behind by an unknown time", row.name()),
+    let describe = |row: &Row| match (row.lag_seconds, row.down_seconds) {
+        (Some(seconds), _) => format!("{} is {seconds}s behind", row.name()),
+        (None, Some(seconds)) => format!("{} has received nothing for {seconds}s", row.name()),
+        (None, None) => format!("{} is behind by an unknown time", row.name()),
     };
     let learners = rows.iter().filter(|row| row.role == Role::Learner);
     let text = Vec::from_iter(learners.map(describe)).join(", ");

@@ -204,7 +204,7 @@ impl MemberFile {
             MemberFile::Rival => "rival",
             MemberFile::Established => "established",
             MemberFile::PromotionDue => "promotion-due",
-            MemberFile::NewestWrite => "newest-write.json",
+            MemberFile::NewestWrite => "last-write.json",
             MemberFile::EtcdSnap => "snap",
             MemberFile::EtcdDatabase => "snap/db",
             MemberFile::EtcdWal => "wal",

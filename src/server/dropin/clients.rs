@@ -112,7 +112,8 @@ fn serve_status(lifecycle: &Lifecycle, listeners: Vec<Listener>) -> Arc<()> {
         if is_waiting.strong_count() > 0 {
             let text = "{} has started, and serves no client until it has joined a quorum";
             let text = Sentence::of_member(text, &notes.name());
-            notes.problem(DiagnosisKind::Member, Health::Degraded, text, "start the other members");
+            let fix = "start the other members; if they run, wait until it has caught up";
+            notes.problem(DiagnosisKind::Member, Health::Degraded, text, fix);
         }
     });
     lifecycle.member.api().hold_requests(true);

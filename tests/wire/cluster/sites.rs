@@ -7,7 +7,7 @@ use etcd_client::PutOptions;
 use super::{Cluster, found_on, status};
 use crate::support::disk::noise;
 use crate::support::network::{Link, Network, Relay};
-use crate::support::process::{Folder, run};
+use crate::support::process::Folder;
 use crate::support::rng::Rng;
 use crate::support::server::{Program, Server, connect, value};
 use crate::support::skip::skip;
@@ -24,11 +24,22 @@ struct Sites {
 }
 
 fn start() -> Option<Sites> {
+    start_with(Link::DISTANT, &[])
+}
+
+fn start_with(link: Link, flags: &[&str]) -> Option<Sites> {
     let network = Network::or_skip(3)?;
-    let relay = network.relay((&[FAR], &[0, 1]), Link::DISTANT, Rng::new(1)).map_err(skip).ok()?;
+    let relay = network.relay((&[FAR], &[0, 1]), link, Rng::new(1)).map_err(skip).ok()?;
     let on = |host| Server::builder(Program::Kat).host(host);
-    let members = found_on(network.hosts().iter().map(on).collect(), &[]);
+    let members = found_on(network.hosts().iter().map(on).collect(), flags);
     Some(Sites { cluster: Cluster::found(Program::Kat, &members), _relay: relay, network })
+}
+
+fn show_status(member: &Server) -> String {
+    let folder = Folder::new();
+    let mut command = folder.command(env!("CARGO_BIN_EXE_kat-agent"));
+    let output = command.args(["status", "--endpoints", &member.endpoint()]).output().unwrap();
+    String::from_utf8(output.stdout).unwrap()
 }
 
 fn move_leader(cluster: &mut Cluster, to: usize) {
@@ -55,9 +66,7 @@ fn a_distant_leader_hands_over_when_the_near_pair_is_complete() {
     within(TRANSFER_TIMEOUT, "a near voter leads", || (cluster.leader() != FAR).then_some(()));
     assert!(cluster[FAR].log().contains("leader_too_distant"), "{}", cluster[FAR].log());
 
-    let folder = Folder::new();
-    let mut command = folder.command(env!("CARGO_BIN_EXE_kat-agent"));
-    let shown = run(command.args(["status", "--endpoints", &cluster[0].endpoint()]));
+    let shown = show_status(&cluster[0]);
     assert!(shown.contains("RTT      m0 to m1 ") && shown.contains(", m1 to m2 1"), "{shown}");
 }
 
@@ -106,6 +115,17 @@ fn a_voter_behind_a_thin_link_gets_few_entries_twice() {
     let received = metrics.select("etcd_network_peer_received_bytes_total");
     let received: f64 = received.map(|sample| sample.value).sum();
     assert!(received < 2.0 * WRITTEN_BYTES as f64, "{received} bytes");
+}
+
+#[test]
+fn the_status_waits_for_a_very_distant_voter_and_names_its_timeouts() {
+    let link = Link { delay: Duration::from_millis(550), ..Link::DISTANT };
+    let timeouts = ["--heartbeat-interval=500", "--election-timeout=5000"];
+    let Some(Sites { cluster, .. }) = &start_with(link, &timeouts) else { return };
+    let shown = within(TRANSFER_TIMEOUT, "all voters count", || {
+        Some(show_status(&cluster[0])).filter(|shown| shown.contains("OK: 3 of 3 voters up"))
+    });
+    assert!(shown.contains("the election timeout of 5000 ms is too short"), "{shown}");
 }
 
 #[test]

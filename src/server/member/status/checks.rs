@@ -23,6 +23,11 @@ pub const APPLY_WITHIN: Duration = Duration::from_millis(1500);
 /// The seconds that a raft election may take before the status reports that writes are refused.
 pub const ELECTION_MAX: u64 = 5;
 
+/// The round trips of a request on a new connection: TCP, TLS, the request itself, and one to spare.
+const ROUND_TRIPS_PER_REQUEST: u32 = 4;
+/// The longest round trip for which the timeouts of a status are extended.
+const ALLOWED_ROUND_TRIP_MAX: Duration = Duration::from_secs(1);
+
 /// The prefix that the HTTP client puts before the cause of a failed connection.
 const CONNECT_ERROR_PREFIX: &str = "client error (Connect): ";
 /// The words before the host in the error text of a failed name lookup.
@@ -36,6 +41,13 @@ pub struct PeerUnreachable {
     pub fault: Fault,
     /// The reason as text, for the operator.
     pub reason: String,
+}
+
+/// Returns the time that distance may add to a request to another member.
+pub(super) fn distance_allowance(observer: &Observer) -> Duration {
+    let round_trips = observer.replica.distance_report().round_trips.into_values();
+    let longest = round_trips.map(|time| time.shortest).max().unwrap_or_default();
+    longest.min(ALLOWED_ROUND_TRIP_MAX) * ROUND_TRIPS_PER_REQUEST
 }
 
 /// Runs the linearizable read and the connection checks of all voters, concurrently.
@@ -67,9 +79,10 @@ pub(super) async fn run_status_checks(observer: &Observer) -> Checks {
 /// Tries a linearizable read, records the result for the status, and returns whether it succeeded.
 pub(super) async fn probe_linearizable_read(observer: &Observer) -> bool {
     let replica = &observer.replica;
+    let limit = APPLY_WITHIN + distance_allowance(observer);
     let is_current = replica.status().leader.is_some()
         && replica.stall().is_none()
-        && timeout(APPLY_WITHIN, observer.learner_lag.probe_read()).await.unwrap_or(false);
+        && timeout(limit, observer.learner_lag.probe_read()).await.unwrap_or(false);
     observer.timeline.record_read_probe(is_current);
     is_current
 }
@@ -99,7 +112,8 @@ async fn identify_peer_at_url(
     id: MemberId,
     url: &str,
 ) -> Result<(String, PeerIdentity), PeerUnreachable> {
-    let found = observer.peers.identify(url, PEER_CONNECT_TIMEOUT).await?;
+    let limit = PEER_CONNECT_TIMEOUT + distance_allowance(observer);
+    let found = observer.peers.identify(url, limit).await?;
     if found.cluster != observer.replica.identity().cluster {
         let reason = "a node of another cluster answers there".to_owned();
         return Err(PeerUnreachable { fault: Fault::OtherCluster, reason });

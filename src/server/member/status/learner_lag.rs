@@ -16,7 +16,7 @@ use crate::member::lineage::{NewestWrite, forget_newest_write};
 use kat_core::replica::{Clock as _, Replica, SystemClock};
 use kat_core::tasks::{next_check, spawn_blocking};
 use kat_proto::ids::{LogIndex, MemberId};
-use kat_wire::api::Gauge;
+use kat_wire::api::{Gauge, Transport};
 
 /// The most marks that are kept. Then every second one is dropped.
 const MARKS_MAX: usize = 4096;
@@ -26,6 +26,7 @@ const NEWEST_WRITE_INTERVAL: Duration = Duration::from_secs(1);
 /// The marks of one member, from which it derives the lag of learners.
 pub(super) struct LearnerLag {
     replica: Replica,
+    peers: Transport,
     marks: Mutex<Marks>,
     /// The match indexes of the learners when this leader last looked.
     matched: Mutex<Vec<(MemberId, LogIndex)>>,
@@ -61,9 +62,9 @@ impl Marks {
 }
 
 impl LearnerLag {
-    pub(super) fn new(replica: Replica) -> LearnerLag {
+    pub(super) fn new(replica: Replica, peers: Transport) -> LearnerLag {
         let marks = Mutex::new(Marks { list: VecDeque::new(), since: SystemClock.now() });
-        LearnerLag { replica, marks, matched: Mutex::default(), recorded: Mutex::default() }
+        LearnerLag { replica, peers, marks, matched: Mutex::default(), recorded: Mutex::default() }
     }
 
     /// Runs a linearizable read, and records its mark. Returns whether the read has succeeded.
@@ -111,10 +112,13 @@ impl LearnerLag {
         self.lags().into_iter().filter_map(known).collect()
     }
 
-    /// A lag that is unknown counts for as long as it has been, so that an alert fires.
+    /// A new leader knows nothing of the log of a learner that is down. So that an alert fires, the
+    /// time without a connection then counts, or else the time for which the lag has been unknown.
     pub(super) fn gauges(&self) -> Vec<Gauge> {
         let unknown_for = SystemClock.now().saturating_sub(self.marks.lock().since);
-        let longest = self.lags().into_iter().map(|(_, lag)| lag.unwrap_or(unknown_for)).max();
+        let estimate = |id| self.peers.lost_since(id).map_or(unknown_for, |lost| lost.elapsed());
+        let lags = self.lags().into_iter();
+        let longest = lags.map(|(id, lag)| lag.unwrap_or_else(|| estimate(id))).max();
         let name = "kat_learner_lag_seconds";
         let help = "Age of the oldest write that a learner may lack; on learners and the leader.";
         Vec::from_iter(longest.map(|lag| (name, help, lag.as_secs().cast_signed())))

@@ -64,7 +64,7 @@ impl Observer {
     ) -> Arc<Observer> {
         Arc::new(Observer {
             fence: Arc::new(Fence::new(replica.clone(), peers.clone(), data_dir)),
-            learner_lag: Arc::new(LearnerLag::new(replica.clone())),
+            learner_lag: Arc::new(LearnerLag::new(replica.clone(), peers.clone())),
             replica,
             peers,
             api,

@@ -11,7 +11,7 @@ use futures::future::join_all;
 use jiff::Timestamp;
 use tokio::time::{Instant, timeout};
 
-use super::checks::{PeerUnreachable, identify_peer};
+use super::checks::{PeerUnreachable, distance_allowance, identify_peer};
 use super::facts::{Fault, MemberState};
 use super::observer::Observer;
 use super::own::{self, MemberStatusReport};
@@ -24,7 +24,7 @@ pub(super) const OWN_STATUS_PATH: &str = "/kat/node";
 /// The URL query string that makes a member run its checks before it reports.
 pub(super) const RUN_CHECKS_QUERY_STRING: &str = "check";
 
-/// The timeout for a peer's status checks and response.
+/// The timeout for the status checks and the response of a peer that is near.
 const PEER_STATUS_TIMEOUT: Duration = Duration::from_millis(2500);
 
 impl Observer {
@@ -96,7 +96,7 @@ async fn fill_row_from_peer(
     row: &mut Row,
 ) -> Result<(), PeerUnreachable> {
     let (url, found) = identify_peer(observer, member).await?;
-    let answer = timeout(PEER_STATUS_TIMEOUT, async {
+    let answer = timeout(peer_status_timeout(observer), async {
         // Only stock etcd reports no member ID.
         if found.member.is_none() {
             return fill_stock_etcd_row(observer, &url, row).await;
@@ -105,6 +105,11 @@ async fn fill_row_from_peer(
         fetch_peer_report(observer, &url, row).await
     });
     Ok(answer.await.unwrap_or_else(|_elapsed| Err(io::ErrorKind::TimedOut.into()))?)
+}
+
+/// Allows for the distance twice, because the peer sends requests of its own before it responds.
+fn peer_status_timeout(observer: &Observer) -> Duration {
+    PEER_STATUS_TIMEOUT + 2 * distance_allowance(observer)
 }
 
 async fn fill_stock_etcd_row(observer: &Observer, url: &str, row: &mut Row) -> io::Result<()> {
@@ -122,7 +127,8 @@ async fn fetch_peer_report(observer: &Observer, url: &str, row: &mut Row) -> io:
     let sent = Timestamp::now();
     let begin = Instant::now();
     let path = format!("{OWN_STATUS_PATH}?{RUN_CHECKS_QUERY_STRING}");
-    let body = observer.peers.read_route_as_member(url, &path, PEER_STATUS_TIMEOUT).await?;
+    let limit = peer_status_timeout(observer);
+    let body = observer.peers.read_route_as_member(url, &path, limit).await?;
     let body = body.ok_or_else(|| io::Error::other("it reports no status"))?;
 
     // The peer read its clock at some time between the request and the response.
