@@ -284,7 +284,7 @@ fn lagging_voter_problem(node: &Row, status: &Verdict, setup: ClusterSetup) -> O
         ),
         _ => (
             String::new(),
-            format!("if it lasts, check its disk, its load and its link, and {}", read_log_hint(setup)),
+            format!("if it lasts, check its disk, load and link, and {}", read_log_hint(setup)),
         ),
     };
 

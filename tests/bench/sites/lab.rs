@@ -1,12 +1,12 @@
-//! [`Lab`]: members on hosts of their own. The last host can be moved to another site.
+//! [`Lab`]: members on hosts of their own. The last host may be at another site.
 
 use std::fs::File;
-use std::path::PathBuf;
 use std::process::{Child, Command};
 use std::time::Duration;
 
 use anyhow::{Context, Error, Result, ensure};
 use rustix::process::{Signal, kill_process};
+use tempfile::{TempDir, tempdir_in};
 
 use crate::metrics::Metrics;
 use crate::rng::Rng;
@@ -20,36 +20,33 @@ pub(super) const VOTERS: usize = 3;
 
 pub(super) struct Lab {
     side: Side,
-    folder: PathBuf,
+    folder: TempDir,
     processes: Vec<Option<Child>>,
     relay: Option<Relay>,
     network: Network,
 }
 
 impl Lab {
-    /// Starts three voters on the first of `hosts`, and lets the first one lead.
-    pub(super) fn start(group: &Group, hosts: u32) -> Result<Lab> {
+    /// Starts three voters on the first of `hosts`, and lets the first one lead. The last host is
+    /// behind the `link`, if there is one.
+    pub(super) fn start(group: &Group, hosts: u32, link: Option<Link>) -> Result<Lab> {
         let mut lab = Lab {
             side: group.side,
-            folder: group.folder().to_owned(),
+            folder: tempdir_in(group.folder())?,
             processes: (0..hosts).map(|_| None).collect(),
             relay: None,
             network: Network::new(hosts).map_err(Error::msg)?,
         };
+        if let Some(link) = link {
+            let last = lab.processes.len() - 1;
+            let relay = lab.network.relay((&[last], &Vec::from_iter(0..last)), link, Rng::new(1));
+            lab.relay = Some(relay.map_err(Error::msg)?);
+        }
         for at in 0..VOTERS {
             lab.spawn(at, &[])?;
         }
         lab.lead(0)?;
         Ok(lab)
-    }
-
-    /// Puts the distant link between the last host and the others.
-    pub(super) fn separate(&mut self) -> Result<()> {
-        let last = self.processes.len() - 1;
-        let near = Vec::from_iter(0..last);
-        let relay = self.network.relay((&[last], &near), Link::DISTANT, Rng::new(1));
-        self.relay = Some(relay.map_err(Error::msg)?);
-        Ok(())
     }
 
     /// Adds the host after the voters as a learner.
@@ -126,7 +123,7 @@ impl Lab {
         let peer = self.url(at, PEER_PORT);
         vec![
             format!("--name=m{at}"),
-            format!("--data-dir={}/m{at}", self.folder.display()),
+            format!("--data-dir={}/m{at}", self.folder.path().display()),
             format!("--listen-client-urls={client}"),
             format!("--advertise-client-urls={client}"),
             format!("--listen-peer-urls={peer}"),
@@ -139,7 +136,7 @@ impl Lab {
 
     fn spawn(&mut self, at: usize, more: &[&str]) -> Result<()> {
         let (program, subcommand) = program(self.side)?;
-        let path = self.folder.join(format!("m{at}.output"));
+        let path = self.folder.path().join(format!("m{at}.output"));
         let output = File::options().create(true).append(true).open(path)?;
         let mut command = self.network.hosts()[at].command(&program);
         command.args(subcommand).args(self.flags(at)).args(more);

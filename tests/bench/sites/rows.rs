@@ -10,6 +10,7 @@ use super::load::{Load, PREFIX, Put};
 use crate::clients::load_of;
 use crate::rows::{Bench, Life, Measure, Metric, Row, Sample, Target, stores};
 use crate::servers::{Group, rest, wait};
+use crate::support::network::Link;
 
 /// The beginning of the titles.
 pub(crate) const TITLE: &str = "sites";
@@ -48,24 +49,22 @@ pub(crate) fn rows() -> Vec<Row> {
 }
 
 fn steady_puts(bench: &Bench, group: &mut Group) -> Result<Sample> {
-    let mut lab = Lab::start(group, 3)?;
-    let p99 = |lab: &Lab| {
+    let p99 = |link| {
+        let lab = Lab::start(group, 3, link)?;
         rest(bench.span())?;
         let load = Load::start(bench, lab.endpoint(0))?;
         rest(4 * bench.span())?;
         let times = load.puts().iter().map(|put| put.answered - put.sent).collect();
         anyhow::Ok(load_of(times, bench.span()).p99_ms)
     };
-    let near = p99(&lab)?;
-    lab.separate()?;
-    let distant = p99(&lab)?;
+    let near = p99(None)?;
+    let distant = p99(Some(Link::DISTANT))?;
     Ok(vec![(Metric::P99, distant), (OF_NEAR, distant / near)])
 }
 
 /// Switches a near machine off and on again, while a client puts at the other one.
 fn outage_of(victim: usize, bench: &Bench, group: &mut Group) -> Result<Sample> {
-    let mut lab = Lab::start(group, 3)?;
-    lab.separate()?;
+    let mut lab = Lab::start(group, 3, Some(Link::DISTANT))?;
     let load = Load::start(bench, lab.endpoint(1 - victim))?;
     rest(SETTLE)?;
 
@@ -83,8 +82,7 @@ fn outage_of(victim: usize, bench: &Bench, group: &mut Group) -> Result<Sample> 
 
 /// Only the distant voter has the last write of the leader, so it wins the election.
 fn distant_leader(bench: &Bench, group: &mut Group) -> Result<Sample> {
-    let mut lab = Lab::start(group, 3)?;
-    lab.separate()?;
+    let mut lab = Lab::start(group, 3, Some(Link::DISTANT))?;
     lab.power_off(1)?;
     lab.etcdctl(0, &["put", "last", "write"])?;
     lab.power_off(0)?;
@@ -107,8 +105,7 @@ fn time_to_fast_puts(lab: &mut Lab, at: usize, load: &Load) -> Result<f64> {
 
 fn lost_site(bench: &Bench, group: &mut Group) -> Result<Sample> {
     const STANDBY: usize = VOTERS;
-    let mut lab = Lab::start(group, 4)?;
-    lab.separate()?;
+    let mut lab = Lab::start(group, 4, Some(Link::DISTANT))?;
     lab.add_learner()?;
     let read = ["get", "any", "--consistency=s"];
     wait("the standby", TIMEOUT, || Ok(lab.etcdctl(STANDBY, &read).ok()))?;

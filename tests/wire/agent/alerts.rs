@@ -8,6 +8,7 @@ use std::process::Command;
 use etcd_client::{AlarmAction, AlarmType};
 
 use super::{Host, block_on};
+use crate::support::node::{B, node, token};
 use crate::support::process::Folder;
 use crate::support::skip::skip;
 
@@ -21,8 +22,11 @@ fn rules() -> String {
 
 #[test]
 fn alerts_are_about_metrics_that_an_agent_exports() {
-    let host = Host::new("home");
+    let host = Host::for_nodes("home");
     let mut agent = host.init();
+    // One metric exists only while there is a learner.
+    let mut learner = node(&host, B).start_join(&token(&host, &["--learner"]));
+    learner.wait_for("observing leader");
     block_on(async {
         // This metric exists while there is an alarm.
         let mut client = host.client().await;

@@ -23,7 +23,7 @@ pub const APPLY_WITHIN: Duration = Duration::from_millis(1500);
 /// The seconds that a raft election may take before the status reports that writes are refused.
 pub const ELECTION_MAX: u64 = 5;
 
-/// The round trips of a request on a new connection: TCP, TLS, the request itself, and one to spare.
+/// The round trips of a request on a new connection: TCP, TLS, the request, and one to spare.
 const ROUND_TRIPS_PER_REQUEST: u32 = 4;
 /// The longest round trip for which the timeouts of a status are extended.
 const ALLOWED_ROUND_TRIP_MAX: Duration = Duration::from_secs(1);

@@ -402,22 +402,29 @@ async fn a_member_that_reads_nothing_delays_no_other() {
     let leads = leader(&nodes).await;
     let leader = &nodes[leads];
     let follower = &nodes[1 - leads];
-    let append = |bytes: usize| {
+    let send = |index: u64, bytes: usize| {
         let entries = vec![Entry { data: vec![0; bytes].into(), ..Entry::default() }];
         let kind = MessageType::MsgAppend as i32;
-        Message { r#type: kind, from: leader.id().0, to: 3, entries, ..Message::default() }
+        let from = leader.id().0;
+        let append = Message { r#type: kind, from, to: 3, index, entries, ..Message::default() };
+        leader.transport.send(append)
     };
     let stream = open_request(leader, 3, "GET /raft/stream/msgapp/3 HTTP/1.1").await;
     // Without the stream, this one is too large.
-    until("connected", || leader.transport.send(append(5 << 20))).await;
-    let taken = (0..200).take_while(|_| leader.transport.send(append(1 << 20))).count();
-    assert!(taken < 100, "{taken} MiB wait");
+    let has_stream = || send(1000, 5 << 20);
+    until("connected", has_stream).await;
+    let failures = || metric(leader, "etcd_network_peer_sent_failures_total");
+    let before = failures();
+    // raft does not learn of a full queue, because it would then send all of it again.
+    assert!((1001..=1200).all(|index| send(index, 1 << 20)));
+    let dropped = failures() - before;
+    assert!(dropped > 100.0, "only {dropped} of 200 MiB were dropped");
     let begin = Instant::now();
     put(&leader.replica, "key", 1 << 20).await;
     until("replicated", || has(&follower.replica, "key")).await;
     assert!(begin.elapsed() < Duration::from_secs(4), "{:?}", begin.elapsed());
     // Then small messages are sent one by one again.
-    until("the connection ends", || leader.transport.send(append(1))).await;
+    until("the connection ends", || !has_stream() && send(1000, 1)).await;
     drop((stream, silent));
     stop(nodes).await;
 }
