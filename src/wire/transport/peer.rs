@@ -125,8 +125,8 @@ impl Peer {
         if is_large {
             match self.appends.push(message) {
                 Ok(()) => return true,
-                // raft is not told: it would send again what is queued, and a peer on a thin link
-                // would get little else.
+                // The drop is not reported to raft, which would resend the queued entries. The
+                // duplicates would saturate a low-bandwidth link.
                 Err(PushError::Full) => {
                     self.local.count_send_failure(self.id);
                     return true;
