@@ -15,7 +15,7 @@ use crate::load::MANY;
 use crate::rows::{
     Bench, Life, MIB, Measure, Metric, Row, Sample, Target, lines, of, put_many, restart, stores,
 };
-use crate::servers::{Group, Member, Setup, Side, wait};
+use crate::servers::{Group, Member, Setup, Side, program, wait};
 
 /// The size of each value in the store that is taken over.
 const VALUE_BYTES: usize = 4_000;
@@ -137,7 +137,7 @@ fn finish(bench: &Bench, group: &Group) -> Result<()> {
         let response = KvClient::new(connect(&endpoints).await?).range(range_of(1)).await?;
         anyhow::Ok(response.into_inner().header.context("the response has no header")?.cluster_id)
     })?;
-    let output = Command::new(env!("CARGO_BIN_EXE_kat-agent"))
+    let output = Command::new(program(Side::Kat)?.0)
         .args(["migrate", "finish", "--endpoints", &format!("http://{}", endpoints[0])])
         .args(["--confirm", &format!("{cluster_id:x}")])
         .output()?;

@@ -22,8 +22,8 @@ pub(crate) fn create(directory: &Path) -> Result<Vec<String>> {
     let mut authority = CertificateParams::default();
     authority.distinguished_name.push(DnType::CommonName, "bench CA");
     authority.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    let authority = CertifiedIssuer::self_signed(authority, KeyPair::generate()?)?;
-    let key = KeyPair::generate()?;
+    let authority = CertifiedIssuer::self_signed(authority, new_key()?)?;
+    let key = new_key()?;
     let certificate =
         CertificateParams::new(["127.0.0.1".to_owned()])?.signed_by(&key, &authority)?;
     let mut flags = vec!["--client-cert-auth".to_owned(), "--peer-client-cert-auth".to_owned()];
@@ -38,6 +38,11 @@ pub(crate) fn create(directory: &Path) -> Result<Vec<String>> {
         flags.extend(["", "peer-"].map(|of| format!("--{of}{name}-file={}", path.display())));
     }
     Ok(flags)
+}
+
+/// Returns a key on the curve that kat and most tools use. rcgen's default is the slower P-384.
+fn new_key() -> Result<KeyPair> {
+    Ok(KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?)
 }
 
 fn provider() -> Arc<CryptoProvider> {
