@@ -109,8 +109,10 @@ run: libraries
 etcdctl: $(PEERS)/etcdctl
 	mkdir -p '$(TARGET)/bin' && ln -sf '$<' '$(TARGET)/bin'
 
+# Cargo locks its build directory, so a build for another architecture has its own.
 dist: deps
-	@PGO='$(PGO)' CROSS='$(CROSS)' sh scripts/dist.sh '$(TARGET)' '$(COMPILED)$(CROSS:%=-%)' '$(SHIPPED)'
+	@PGO='$(PGO)' CROSS='$(CROSS)' \
+		sh scripts/dist.sh '$(TARGET)$(CROSS:%=/%)' '$(COMPILED)$(CROSS:%=-%)' '$(SHIPPED)'
 	@echo '==> packing'
 	@sh deploy/package.sh dist '$(SHIPPED)'
 
@@ -243,7 +245,7 @@ systemd: $(if $(PROGRAM),,libraries) $(PEERS)/etcdctl $(PEERS)/etcdutl $(PREVIOU
 
 bench: libraries peers buckets
 	@echo '==> kat, stock etcd and an empty handler, in turn'
-	$(LINKED) cargo bench --bench sidebyside -- $(BENCH)
+	$(LINKED) cargo bench $(BENCH_PROFILE:%=--profile %) --bench sidebyside -- $(BENCH)
 
 # Crashes and the corpus stay in $(FUZZ). The JSON target gets the names of paths and fields as a
 # dictionary, because the code that compares them is not instrumented.

@@ -76,7 +76,9 @@ train() {
 	build "-C profile-generate $counters -C llvm-args=-runtime-counter-relocation"
 	rm -rf "$work/raw"
 	# Code that has not run is optimised for size, so all rows run but those that mostly wait.
-	KAT_AGENT=$built LLVM_PROFILE_FILE=$work/raw/%p%c.profraw make --no-print-directory bench \
+	# An optimised bench would take as long to build as the program.
+	KAT_AGENT=$built LLVM_PROFILE_FILE=$work/raw/%p%c.profraw \
+		make --no-print-directory bench BENCH_PROFILE=dev \
 		BENCH='--quick --only kat --skip volume --skip disk --skip "the leader is" --skip embedded' \
 		>"$work/bench.txt"
 	grep -A 1 '^workload: Kubernetes' "$work/bench.txt" | grep -q 'per second  *[0-9]' || {

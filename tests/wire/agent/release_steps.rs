@@ -8,9 +8,11 @@ use crate::support::process::{Folder, run};
 
 /// A mock step. It logs its name, fails if that is `FAILING`, and edits the checkout if it is
 /// `EDITING`. As `make image`, it also writes the shipped program and a package. As
-/// `make chart`, it installs Helm, which no earlier step has left in the build directory.
+/// `make chart`, it installs Helm, which no earlier step has left in the build directory. As `nice`,
+/// it is the build beside the other steps, whose failure does not count.
 const STEP: &str = r#"#!/bin/sh
 step=${0##*/}
+[ "$step" != nice ] || exit 1
 [ "$step" != make ] || step=$1
 printf '%s ' "$step" >>../steps
 [ "$step" != image ] || { echo $$ >../shipped && touch dist/package; }
@@ -19,7 +21,7 @@ printf '%s ' "$step" >>../steps
 [ "$step" != "${FAILING:-}" ]
 "#;
 
-const UNTIL_ROBUSTNESS: &str = "minimums run image release.sh systemd suites robustness ";
+const UNTIL_ROBUSTNESS: &str = "minimums image release.sh systemd suites robustness ";
 
 /// The variables that select a part of the tests.
 const SELECTORS: [&str; 10] = [
@@ -42,7 +44,7 @@ impl Checkout {
     /// Returns a checkout whose release has failed in the step `robustness`.
     fn after_failure() -> Self {
         let checkout = Self(Folder::new());
-        for mock in ["bin/make", ".ci/run", "tests/release.sh", "tests/arm64.sh"] {
+        for mock in ["bin/make", "bin/nice", ".ci/run", "tests/release.sh", "tests/arm64.sh"] {
             let path = checkout.0.path("checkout").join(mock);
             fs::create_dir_all(path.parent().unwrap()).unwrap();
             fs::write(&path, STEP).unwrap();
@@ -80,9 +82,18 @@ impl Checkout {
 #[test]
 fn a_release_resumes_at_the_step_that_failed() {
     let checkout = Checkout::after_failure();
-    let rest = "kubernetes helm dist arm64.sh chart helm ";
+    let rest = "kubernetes dist arm64.sh helm run chart helm ";
     assert_eq!(checkout.release(""), Ok(format!("release.sh robustness {rest}")));
     assert_eq!(checkout.release(""), Ok(format!("{UNTIL_ROBUSTNESS}{rest}")), "a new release");
+}
+
+#[test]
+fn a_release_resumes_after_the_checks_of_the_program() {
+    let checkout = Checkout::after_failure();
+    checkout.release("FAILING=run").unwrap_err();
+    let steps = "release.sh dist arm64.sh run chart ";
+    assert_eq!(checkout.release("FAILING=chart"), Err(steps.into()));
+    assert_eq!(checkout.release(""), Ok("release.sh dist arm64.sh chart helm ".into()));
 }
 
 #[test]
@@ -113,7 +124,7 @@ fn a_step_does_not_count_if_the_checkout_changed_while_it_ran() {
 
 #[test]
 fn a_release_fails_if_the_checkout_changed_during_the_last_build() {
-    let steps = "release.sh robustness kubernetes helm dist ";
+    let steps = "release.sh robustness kubernetes dist ";
     assert_eq!(Checkout::after_failure().release("EDITING=dist"), Err(steps.into()));
 }
 
