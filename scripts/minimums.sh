@@ -25,7 +25,7 @@ check() {
 
 rm -rf "$copy"
 mkdir "$copy"
-cp -RL Cargo.toml docs src "$copy"
+cp -RL Cargo.toml deploy docs src "$copy"
 cd "$copy"
 
 # A host does not get the dependencies of the tests and the program, which would raise the minimums.
