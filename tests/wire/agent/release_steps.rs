@@ -8,8 +8,8 @@ use crate::support::process::{Folder, run};
 
 /// A mock step. It logs its name, fails if that is `FAILING`, and edits the checkout if it is
 /// `EDITING`. As `make image`, it also writes the shipped program and a package. As
-/// `make chart`, it installs Helm, which no earlier step has left in the build directory. As `nice`,
-/// it is the build beside the other steps, whose failure does not count.
+/// `make chart`, it installs Helm, which no earlier step has left in the build directory. As
+/// `nice`, it is the build beside the other steps, whose failure does not count.
 const STEP: &str = r#"#!/bin/sh
 step=${0##*/}
 [ "$step" != nice ] || exit 1
