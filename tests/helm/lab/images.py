@@ -17,8 +17,11 @@ def install(program: Path, root: Path, name: str = "") -> None:
     copies = {root / "usr/bin" / (name or program.name): program}
     # ldd fails for a static program.
     listed = subprocess.run(["ldd", program], capture_output=True, text=True, check=False).stdout
-    for library in re.findall(r"(/\S+) \(0x", listed):
-        copies[root / library.lstrip("/")] = Path(library)
+    for library in map(Path, re.findall(r"(/\S+) \(0x", listed)):
+        # The tree has no ld.so.conf, which may name the library's directory on this machine.
+        is_loader = library.name.startswith("ld-linux")
+        folder = library.parent.relative_to("/") if is_loader else "usr/lib"
+        copies[root / folder / library.name] = library
     for copy, original in copies.items():
         copy.parent.mkdir(parents=True, exist_ok=True)
         shutil.copy(original, copy)
