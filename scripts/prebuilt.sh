@@ -100,6 +100,9 @@ build=1
 if [ "$folder" != "$prebuilt" ]; then
 	sh "$here/rocksdb.sh" "$folder"
 	build=$(cut -d' ' -f1 "$folder/compiled")
+	# The linker finds this before the shared library, which may be too new for the tests' guests.
+	archive=$(${CXX:-c++} -print-file-name=libstdc++.a)
+	[ ! -f "$archive" ] || ln -sf "$archive" "$folder"
 fi
 {
 	echo "export ROCKSDB_LIB_DIR='$folder' ROCKSDB_STATIC=$build"
