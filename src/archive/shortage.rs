@@ -36,8 +36,8 @@ pub(crate) struct DiskShortage {
     since: Option<Duration>,
     /// The most space that the member and its archive have had for themselves.
     capacity: Option<u64>,
-    /// The free space when the member's files were last measured, and what others had taken then.
-    measured: Option<(u64, u64)>,
+    /// The free space when the member's files were last measured.
+    measured: Option<u64>,
     /// The error that names the space needed for the next base, if the archive cannot free it
     /// itself.
     lack: Option<Error>,
@@ -86,15 +86,13 @@ impl DiskShortage {
         let now = archive.host.now();
         let target = reserve.max(floor + base_max);
         let own_bytes = || archive.host.member_bytes().unwrap_or(store_bytes) + timeline_bytes(own);
-        let taken = match (space(), self.measured) {
-            (None, _) => 0,
-            // Measuring reads all directories of the member.
-            (Some(space), Some((free, taken))) if space.free.abs_diff(free) < reserve / 32 => taken,
-            (Some(space), _) => self.taken_by_others(space, own_bytes(), target),
-        };
-        // The raft log and temporary files make the measure vary a little.
-        let taken = if taken < reserve / 4 { 0 } else { taken };
+        let taken = space().map_or(0, |it| self.taken_by_others(it, own_bytes, reserve, target));
         if taken > 0 && free() < target && target <= free().saturating_add(taken) {
+            // An unfinished base looks like another program's file. It stops at `floor` by itself.
+            if is_writing_base {
+                (self.wants_base, self.has_room_for_base) = (false, false);
+                return Ok(());
+            }
             // With less than they have taken, the archive's growth would soon pause it again.
             let missing = (reserve + base_max).saturating_sub(free()).max(taken);
             return self.leave_to_others(archive, reserve, missing, free());
@@ -154,13 +152,28 @@ impl DiskShortage {
 
     /// Returns the space that other programs have taken since the member had most for itself. A
     /// shortage that precedes the start counts as theirs, as far as they have files on the disk.
-    fn taken_by_others(&mut self, space: Space, own_bytes: u64, target: u64) -> u64 {
+    fn taken_by_others(
+        &mut self,
+        space: Space,
+        own_bytes: impl FnOnce() -> u64,
+        reserve: u64,
+        target: u64,
+    ) -> u64 {
+        // Measuring reads all directories of the member. In a shortage, each turn measures: the
+        // last result may include a base that has joined the timeline since.
+        let is_steady = self.measured.is_some_and(|free| space.free.abs_diff(free) < reserve / 32);
+        if is_steady && space.free >= target {
+            return 0;
+        }
+
+        let own_bytes = own_bytes();
         let now = space.free.saturating_add(own_bytes);
         let at_start = own_bytes.saturating_add(target);
         let most = self.capacity.unwrap_or(at_start).min(space.total).max(now);
         self.capacity = Some(most);
-        self.measured = Some((space.free, most - now));
-        most - now
+        self.measured = Some(space.free);
+        // The raft log and temporary files make the measure vary a little.
+        if most - now < reserve / 4 { 0 } else { most - now }
     }
 
     /// Deletes nothing, and pauses when only the store's reserve is free.

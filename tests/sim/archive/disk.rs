@@ -173,7 +173,13 @@ impl Run {
         let (archive, replica) = (self.archive.clone(), self.cluster.replica(0));
         let new = || Writer::new(archive, replica, &World::scratch().directory, None, false);
         let writer = self.writer.get_or_insert_with(new);
-        writer.survey(false).and_then(|()| writer.turn(self.has_quorum))
+        writer.survey(false)?;
+        let outcome = writer.turn(self.has_quorum);
+        if !writer.is_writing_base() {
+            return outcome;
+        }
+        // Only a survey collects a base, so this turn finds one on the disk that is still running.
+        outcome.and(writer.turn(self.has_quorum))
     }
 
     fn update(&mut self) -> Result<(), Error> {
