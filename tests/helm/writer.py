@@ -16,7 +16,8 @@ PREFIX = "/writer/"
 # Several connections, so that one request that hangs does not count as a pause of all writes.
 CONNECTIONS = 2
 WRITES_PER_SECOND = 5
-ATTEMPT_SECONDS = 1
+# A shorter attempt takes slow writes for an outage, and its TLS handshakes can cause one.
+ATTEMPT_SECONDS = 3
 
 # A pause above the target is only marked, because a busy machine stalls the emulated node.
 PAUSE_TARGET_SECONDS = 3

@@ -1,4 +1,4 @@
-"""A Kubernetes of one node, with a real kubelet and containerd. It knows nothing about kat.
+"""A Kubernetes of one node, with a real kubelet and containerd.
 
 The node is a machine that QEMU emulates, so it has its own kernel and cgroups, and needs neither a
 container engine nor hardware virtualisation. The control plane and CoreDNS run beside it, at full

@@ -32,6 +32,10 @@ KERNEL_OPTIONS = [
     "mitigations=off init_on_alloc=0 apparmor=0 audit=0",
 ]
 
+# The variables of every container. An idle member needs about 40 times the CPU that it needs on the
+# host. With raft's default timers, even two members of stock etcd then stall for up to 30 s.
+ENVIRONMENT = ["ETCD_HEARTBEAT_INTERVAL=500", "ETCD_ELECTION_TIMEOUT=3000"]
+
 
 def build_disk(downloads: Path, scratch: Path, kubeconfig: Path, archives: list[Path]) -> Path:
     """Builds the root file system, with the image archives that the node imports at its start."""
@@ -42,7 +46,7 @@ def build_disk(downloads: Path, scratch: Path, kubeconfig: Path, archives: list[
     for number in range(VOLUMES):
         (root / f"volumes/{number}").mkdir(parents=True)
     install_programs(downloads, root)
-    configure(root, kubeconfig)
+    configure(downloads, root, kubeconfig)
 
     images.install_shell(downloads, pause)
     images.pack(root / "images/pause.tar", "localhost/pause:latest", pause, ["sleep", "1d"])
@@ -76,7 +80,16 @@ def install_programs(downloads: Path, root: Path) -> None:
     shutil.copy(FILES / "init", root)
 
 
-def configure(root: Path, kubeconfig: Path) -> None:
+def base_spec(downloads: Path) -> Json:
+    """The OCI specification from which containerd starts each container."""
+    spec: Json = json.loads(run(downloads / "debian/usr/bin/ctr", "oci", "spec"))
+    spec["process"]["env"] = ENVIRONMENT
+    # Without a base, containerd removes these limits itself.
+    del spec["process"]["rlimits"]
+    return spec
+
+
+def configure(downloads: Path, root: Path, kubeconfig: Path) -> None:
     bridge = {
         "cniVersion": "0.4.0",
         "name": "pods",
@@ -88,6 +101,7 @@ def configure(root: Path, kubeconfig: Path) -> None:
         "kubeconfig": kubeconfig.read_text(),
         "kubelet.yaml": Template((FILES / "kubelet.yaml").read_text()).substitute(GATEWAY=GATEWAY),
         "containerd/config.toml": (FILES / "containerd.toml").read_text(),
+        "containerd/base.json": json.dumps(base_spec(downloads)),
         "cni/net.d/pods.conf": json.dumps(bridge),
         "hosts": "127.0.0.1 localhost\n",
         "machine-id": "1" * 32,
