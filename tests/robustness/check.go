@@ -21,6 +21,7 @@ func (h history) check() error {
 	if err != nil {
 		return err
 	}
+	h = h.withoutLostTxns(persisted)
 	result := h.validate(zap.NewExample(), persisted)
 	if err := verdict(result); err != nil {
 		if search := result.Linearization; search.Status == validate.Failure {
