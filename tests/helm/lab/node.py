@@ -33,7 +33,7 @@ KERNEL_OPTIONS = [
 ]
 
 # The variables of every container. An idle member needs about 40 times the CPU that it needs on the
-# host. With raft's default timers, even two members of stock etcd then stall for up to 30 s.
+# host. With raft's default timers, even two members of stock etcd then stall for half a minute.
 ENVIRONMENT = ["ETCD_HEARTBEAT_INTERVAL=500", "ETCD_ELECTION_TIMEOUT=3000"]
 
 
