@@ -2,10 +2,13 @@
 //!
 //! Until then it has a temporary name, and is locked. After a crash the lock is free, which
 //! distinguishes an abandoned file from one that a process is still writing.
+//!
+//! Several processes may use one temporary name. So a process renames or removes it only if it has
+//! locked the file, and has seen afterwards that the name still belongs to that file.
 
 use std::fs::File;
 use std::io;
-use std::os::unix::fs::OpenOptionsExt as _;
+use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::Duration;
@@ -41,8 +44,14 @@ impl PartialFile {
         planted::check_links(path.parent().unwrap_or(&path))?;
         remove_abandoned(&path)?;
         let file = pinned::open(&path, |it| it.read(true).create_new(true).mode(0o600))?;
+        let locked = flock(&file, FlockOperation::NonBlockingLockExclusive);
+        // Until it is locked, the file looks abandoned, and another process may remove it.
+        if locked == Err(Errno::WOULDBLOCK) || !has_name(&file, &path)? {
+            return Err(Errno::EXIST.into());
+        }
+
         let partial = PartialFile { file, path };
-        match flock(&partial.file, FlockOperation::NonBlockingLockExclusive) {
+        match locked {
             Err(why) if !is_unsupported(why) => Err(why.into()),
             _ => Ok(partial),
         }
@@ -97,8 +106,19 @@ impl PartialFile {
 
 impl Drop for PartialFile {
     fn drop(&mut self) {
-        // A file that was published is not there any more.
-        pinned::remove_file(&self.path).ok();
+        // Once the file is published, another writer may have its temporary name.
+        if has_name(&self.file, &self.path).unwrap_or(false) {
+            pinned::remove_file(&self.path).ok();
+        }
+    }
+}
+
+/// Returns whether `path` still names an open file.
+fn has_name(file: &File, path: &Path) -> io::Result<bool> {
+    let open = file.metadata()?;
+    match path.symlink_metadata() {
+        Err(why) if why.kind() == io::ErrorKind::NotFound => Ok(false),
+        named => named.map(|named| (named.dev(), named.ino()) == (open.dev(), open.ino())),
     }
 }
 
@@ -116,8 +136,8 @@ pub fn remove_abandoned(path: &Path) -> io::Result<()> {
     };
 
     match flock(&file, FlockOperation::NonBlockingLockExclusive) {
-        Ok(()) => pinned::remove_file(path),
-        Err(Errno::WOULDBLOCK) => Ok(()),
+        Ok(()) if has_name(&file, path)? => pinned::remove_file(path),
+        Ok(()) | Err(Errno::WOULDBLOCK) => Ok(()),
         Err(why) if is_unsupported(why) => {
             let idle = file.metadata()?.modified()?.elapsed().unwrap_or_default();
             if idle > ABANDONED_AFTER { pinned::remove_file(path) } else { Ok(()) }
@@ -198,5 +218,40 @@ mod tests {
         assert_eq!(refused.kind(), io::ErrorKind::AlreadyExists);
         assert_eq!(fs::read(&name).unwrap(), b"new", "an existing file stays");
         assert!(!part.exists(), "what is not published is removed");
+    }
+
+    #[test]
+    fn writers_that_race_for_a_name_publish_only_their_own_files() {
+        let folder = tempfile::tempdir().unwrap();
+        let write = |writer: usize| {
+            let path = folder.path().join(writer.to_string());
+            for _ in 0..3000 {
+                let partial = match PartialFile::create(folder.path().join("part")) {
+                    Err(why) if why.kind() == io::ErrorKind::AlreadyExists => continue,
+                    created => created.unwrap(),
+                };
+                write!(partial.file(), "{writer}").unwrap();
+                // This is `publish` without its syncs, which would make races rare.
+                rename_no_replace(partial.path(), &path).unwrap();
+                assert_eq!(fs::read_to_string(&path).unwrap(), writer.to_string());
+                fs::remove_file(&path).unwrap();
+            }
+        };
+        thread::scope(|scope| {
+            for writer in 0..4 {
+                scope.spawn(move || write(writer));
+            }
+        });
+    }
+
+    #[test]
+    fn a_renamed_file_leaves_its_temporary_name_to_the_next_writer() {
+        let folder = tempfile::tempdir().unwrap();
+        let part = folder.path().join("part");
+        let first = PartialFile::create(part.clone()).unwrap();
+        rename_no_replace(&part, &folder.path().join("first")).unwrap();
+        let second = PartialFile::create(part).unwrap();
+        drop(first);
+        second.publish(&folder.path().join("second")).unwrap();
     }
 }
